@@ -10,18 +10,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A local copy of the keys under a prefix, kept up to date by a watch.
-struct Follower {
+struct ConfigWatcher {
     client: Client,
     prefix: Bytes,
     /// The most recently printed value of each key.
     known: BTreeMap<Bytes, Bytes>,
     /// The revision to resume the watch from, or `None` if all keys must be read first.
-    next: Option<i64>,
+    next_revision: Option<i64>,
 }
 
-impl Follower {
+impl ConfigWatcher {
     /// Reads all keys, prints how they differ from the local copy, and returns the revision to watch from. This handles both the initial read and recovery after missed events.
-    async fn read(&mut self) -> Result<i64, Error> {
+    async fn sync(&mut self) -> Result<i64, Error> {
         let range_end = prefix_end(&self.prefix);
         let request = RangeRequest { key: self.prefix.clone(), range_end, ..Default::default() };
         let response = self.client.range(request).await?;
@@ -41,11 +41,11 @@ impl Follower {
 
     /// Watches from `self.next_revision` until that revision is compacted or the server ends the watch.
     async fn follow(&mut self) -> Result<(), Error> {
-        let next = match self.next {
+        let next = match self.next_revision {
             Some(next) => next,
-            None => self.read().await?,
+            None => self.sync().await?,
         };
-        self.next = Some(next);
+        self.next_revision = Some(next);
         let mut watch = self.client.watch(WatchCreateRequest {
             key: self.prefix.clone(),
             range_end: prefix_end(&self.prefix),
@@ -58,7 +58,7 @@ impl Follower {
         while let Some(response) = watch.next().await? {
             if response.compact_revision > 0 {
                 // The missed events have been compacted, so read the current state again.
-                self.next = None;
+                self.next_revision = None;
                 return Ok(());
             }
             if response.canceled {
@@ -73,7 +73,7 @@ impl Follower {
                     self.known.insert(kv.key.clone(), kv.value.clone());
                     println!("set {} {}", text(&kv.key), text(&kv.value));
                 }
-                self.next = Some(kv.mod_revision + 1);
+                self.next_revision = Some(kv.mod_revision + 1);
             }
         }
         Ok(())
@@ -92,11 +92,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Client::connect(Config { endpoints, ..Config::default() }).await?;
     // Require a leader, so that a partitioned member fails the watch instead of silently missing updates.
     let client = client.with_leader_required();
-    let mut follower = Follower { client, prefix: prefix.clone().into(), known: BTreeMap::new(), next: None };
+    let mut watcher = ConfigWatcher { client, prefix: prefix.clone().into(), known: BTreeMap::new(), next_revision: None };
     loop {
         // Reads and watches have no side effects, so they are safe to retry after any error.
-        if let Err(e) = follower.follow().await {
-            eprintln!("{e}; resuming from revision {:?}", follower.next);
+        if let Err(e) = watcher.follow().await {
+            eprintln!("{e}; resuming from revision {:?}", watcher.next_revision);
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }

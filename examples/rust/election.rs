@@ -12,7 +12,7 @@ const TTL: i64 = 30;
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
-async fn stand(client: &Client, name: &str, candidate: &str) -> Outcome {
+async fn campaign(client: &Client, name: &str, candidate: &str) -> Outcome {
     let session = Session::new(client, TTL).await?;
     let election = Election::new(&session, name);
     let lead = async {
@@ -25,7 +25,7 @@ async fn stand(client: &Client, name: &str, candidate: &str) -> Outcome {
         Outcome::Ok(())
     };
     tokio::select! {
-        done = lead => done?,
+        result = lead => result?,
         // Once the session has expired, another candidate may already be the leader, so stop all leader-only work.
         () = session.until_expired() => {
             println!("lost");
@@ -44,7 +44,7 @@ async fn observe(client: &Client, name: &str) -> Outcome {
     let mut last = None;
     loop {
         // Observe the current leader and later changes. A very short-lived leader may be skipped.
-        let seen = Election::observe(&client, name, |response| {
+        let observing = Election::observe(&client, name, |response| {
             let leader = response.kvs.into_iter().next();
             // Skip duplicates, because the current leader is reported again after a reconnect.
             let proposal = leader.as_ref().map(|kv| (kv.key.clone(), kv.mod_revision));
@@ -55,7 +55,7 @@ async fn observe(client: &Client, name: &str) -> Outcome {
             true
         });
         // Observing has no side effects, so it is safe to retry after any error.
-        if let Err(e) = seen.await {
+        if let Err(e) = observing.await {
             eprintln!("{e}; observing again");
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -73,6 +73,6 @@ async fn main() -> Outcome {
     let client = Client::connect(Config { endpoints, ..Config::default() }).await?;
     match candidate {
         [] => observe(&client, name).await,
-        [candidate, ..] => stand(&client, name, candidate).await,
+        [candidate, ..] => campaign(&client, name, candidate).await,
     }
 }

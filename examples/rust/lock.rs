@@ -22,9 +22,9 @@ fn write(store: &Path, token: i64, text: &str) -> Result<(), Box<dyn std::error:
     file.lock()?;
     let mut content = String::new();
     file.read_to_string(&mut content)?;
-    let seen: i64 = content.lines().next().map_or(Ok(0), str::parse)?;
-    if token < seen {
-        return Err(format!("token {token} is older than {seen}").into());
+    let highest_token: i64 = content.lines().next().map_or(Ok(0), str::parse)?;
+    if token < highest_token {
+        return Err(format!("token {token} is older than {highest_token}").into());
     }
     file.set_len(0)?;
     file.rewind()?;
@@ -57,21 +57,21 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("locked {name}, token {token}");
         let _ = tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await?;
         // Checking lock ownership here would not help, because this process could stall right after the check.
-        if let Err(refused) = write(Path::new(store), token, text) {
-            println!("refused: {refused}");
+        if let Err(error) = write(Path::new(store), token, text) {
+            println!("refused: {error}");
             std::process::exit(1);
         }
         println!("wrote {text}");
         Ok::<(), Box<dyn std::error::Error>>(())
     };
     // Keep the lease alive during the work. Expiry need not interrupt it, because the store rejects a stale fencing token.
-    let renewed = async {
+    let keep_alive = async {
         session.until_expired().await;
         std::future::pending::<()>().await
     };
     tokio::select! {
-        done = work => done?,
-        () = renewed => {}
+        result = work => result?,
+        () = keep_alive => {}
     }
     // If these calls fail, the lock is released when the lease expires.
     drop(mutex.unlock().await);

@@ -14,9 +14,9 @@ fuzz_target!(|input: &[u8]| {
 
 fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, seed: u32| {
     let size = fuzzer_mutate(data, size, max_size);
-    let Some(mend) = TARGET.mend.filter(|_| seed & 1 == 0) else { return size };
+    let Some(fixup) = TARGET.fixup.filter(|_| seed & 1 == 0) else { return size };
     let mut input = data[..size].to_vec();
-    mend(&mut input);
+    fixup(&mut input);
     if input.len() > max_size {
         return size;
     }

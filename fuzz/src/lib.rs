@@ -13,10 +13,10 @@ mod regressions;
 mod run;
 pub mod targets;
 
-pub use meter::Meter;
+pub use meter::CountingAllocator;
 pub use mutate::{Mutator, Shape};
 pub use regressions::REGRESSIONS;
-pub use run::{Budget, Tally, count_panics, fuzz};
+pub use run::{Budget, FuzzStats, count_panics, fuzz};
 pub use targets::TARGETS;
 
 /// A fuzz target for one kind of untrusted input.
@@ -28,7 +28,7 @@ pub struct Target {
     /// Returns the valid seed inputs. `run` must accept each of them.
     pub corpus: fn() -> Vec<Vec<u8>>,
     /// Fixes the checksums and lengths of a mutated input. It is applied to half of the inputs, so that they get past the checksum check.
-    pub mend: Option<fn(&mut Vec<u8>)>,
+    pub fixup: Option<fn(&mut Vec<u8>)>,
     /// Runs the target on one input and returns whether the decoder accepted it.
     pub run: fn(&[u8]) -> bool,
 }

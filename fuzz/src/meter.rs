@@ -8,23 +8,23 @@ static PEAK: AtomicUsize = AtomicUsize::new(0);
 
 /// A wrapper around the system allocator that tracks live and peak bytes.
 #[derive(Debug)]
-pub struct Meter;
+pub struct CountingAllocator;
 
-fn took(bytes: usize) {
+fn record_alloc(bytes: usize) {
     let live = LIVE.fetch_add(bytes, Relaxed) + bytes;
     PEAK.fetch_max(live, Relaxed);
 }
 
 // SAFETY: every call is forwarded unchanged to the system allocator, and the counters do not allocate.
-unsafe impl GlobalAlloc for Meter {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        took(layout.size());
+        record_alloc(layout.size());
         // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        took(layout.size());
+        record_alloc(layout.size());
         // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc_zeroed`.
         unsafe { System.alloc_zeroed(layout) }
     }
@@ -36,7 +36,7 @@ unsafe impl GlobalAlloc for Meter {
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        took(size);
+        record_alloc(size);
         LIVE.fetch_sub(layout.size(), Relaxed);
         // SAFETY: the caller upholds the contract of `GlobalAlloc::realloc`, and `System` allocated the block.
         unsafe { System.realloc(block, layout, size) }
@@ -44,13 +44,13 @@ unsafe impl GlobalAlloc for Meter {
 }
 
 /// Measures the peak bytes allocated by all threads, above the level at the start of the measurement.
-pub(crate) struct Measure(usize);
+pub(crate) struct PeakMemory(usize);
 
-impl Measure {
-    pub fn begin() -> Measure {
+impl PeakMemory {
+    pub fn begin() -> PeakMemory {
         let live = LIVE.load(Relaxed);
         PEAK.store(live, Relaxed);
-        Measure(live)
+        PeakMemory(live)
     }
 
     pub fn bytes(&self) -> usize {

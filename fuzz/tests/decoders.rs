@@ -17,7 +17,7 @@ const CRATES: [&str; 15] = [
     "etcdutl", "bench",
 ];
 
-const NAMES: [&str; 14] = [
+const DECODER_PREFIXES: [&str; 14] = [
     "base64",
     "decode",
     "parse",
@@ -34,7 +34,7 @@ const NAMES: [&str; 14] = [
     "from_bytes",
 ];
 
-const RAW: [&str; 8] = ["[u8]", "str", "Bytes", "Path", "OsString", "BufRead", "Read", "Incoming"];
+const RAW_INPUT_TYPES: [&str; 8] = ["[u8]", "str", "Bytes", "Path", "OsString", "BufRead", "Read", "Incoming"];
 
 /// Library calls that decode input, in addition to prost's `Type::decode`: JSON, YAML, DNS, hexadecimal numbers, gzip, base64, certificates with their extensions and keys, and password hashes.
 const LIBRARIES: [&str; 14] = [
@@ -105,7 +105,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn every_decoder_has_a_target_or_a_reason() {
+fn every_decoder_has_fuzz_target_or_exception() {
     let found: BTreeSet<String> = sources().iter().flat_map(|source| source.decoders()).collect();
     assert!(found.len() > 80, "the source scan found only {} decoders", found.len());
     let covered: BTreeSet<&str> = TARGETS.iter().flat_map(|target| target.covers).copied().collect();
@@ -121,7 +121,7 @@ fn every_decoder_has_a_target_or_a_reason() {
 }
 
 #[test]
-fn what_targets_and_exceptions_name_is_there() {
+fn covered_and_excepted_functions_exist() {
     let sources = sources();
     let known: BTreeSet<String> = sources
         .iter()
@@ -133,7 +133,7 @@ fn what_targets_and_exceptions_name_is_there() {
 }
 
 #[test]
-fn every_target_has_a_name_of_its_own_and_something_to_cover() {
+fn targets_have_unique_names_and_cover_a_decoder() {
     let names: BTreeSet<_> = TARGETS.iter().map(|target| target.name).collect();
     assert_eq!(names.len(), TARGETS.len());
     assert!(TARGETS.iter().all(|target| !target.covers.is_empty()));
@@ -148,7 +148,7 @@ fn cargo_fuzz_has_the_same_targets() {
 }
 
 #[test]
-fn the_rule_sees_names_signatures_and_calls() {
+fn scan_detects_decoders_by_name_signature_and_calls() {
     let text = "fn parse(text: &str) -> X {}\nfn parse_all(n: u64) {}\nfn helper() {\n  let x = pb::Y::decode(b);\n}\n\
                 fn of(der: &Der) {\n  Certificate::from_der(der)\n}\n\
                 #[cfg(test)]\nmod tests { fn parse_me(text: &str) {} }\n";
@@ -158,7 +158,7 @@ fn the_rule_sees_names_signatures_and_calls() {
 }
 
 /// Files that the scan skips: tests, and modules that only expose decoders to this crate.
-const NO_SOURCES: [&str; 2] = ["tests.rs", "decoders.rs"];
+const SKIPPED_FILES: [&str; 2] = ["tests.rs", "decoders.rs"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crate should be inside the workspace").to_owned()
@@ -175,14 +175,14 @@ fn sources() -> Vec<Source> {
     let mut all = Vec::new();
     for name in CRATES {
         let src = root().join("crates").join(name).join("src");
-        let mut folders = vec![src.clone()];
-        while let Some(folder) = folders.pop() {
-            for entry in fs::read_dir(&folder).expect("failed to list a source directory") {
+        let mut dirs = vec![src.clone()];
+        while let Some(dir) = dirs.pop() {
+            for entry in fs::read_dir(&dir).expect("failed to list a source directory") {
                 let path = entry.expect("failed to read a directory entry").path();
                 let file = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
                 match path.is_dir() {
-                    true if file != "pb" && file != "tests" => folders.push(path),
-                    false if file.ends_with(".rs") && !NO_SOURCES.contains(&file.as_str()) => {
+                    true if file != "pb" && file != "tests" => dirs.push(path),
+                    false if file.ends_with(".rs") && !SKIPPED_FILES.contains(&file.as_str()) => {
                         all.push(source(name, &src, &path))
                     }
                     _ => {}
@@ -231,8 +231,8 @@ impl Source {
 fn is_decoder(name: &str, body: &str) -> bool {
     let signature = body.split('{').next().unwrap_or_default();
     let arguments = signature.split(") ->").next().unwrap_or_default();
-    let raw = RAW.iter().any(|kind| contains_word(arguments, kind));
-    raw && NAMES.iter().any(|prefix| name.starts_with(prefix)) || calls_a_library(body)
+    let raw = RAW_INPUT_TYPES.iter().any(|kind| contains_word(arguments, kind));
+    raw && DECODER_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || calls_a_library(body)
 }
 
 fn contains_word(text: &str, word: &str) -> bool {

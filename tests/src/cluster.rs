@@ -2,8 +2,8 @@
 //!
 //! [`Cluster`] has a fixed set of members. In [`TestCluster`], members can be stopped, restarted, added and removed. Each member is identified by an index and keeps its name, addresses and data directory across restarts, although its binary may change.
 
-use crate::ask;
-use crate::process::{Launch, Refusal, Server, free_port};
+use crate::request;
+use crate::process::{Launch, StartFailure, Server, free_port};
 use crate::wire::Wire;
 use api::pb::etcdserverpb as pb;
 use std::collections::BTreeSet;
@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use tonic::Status;
 
 /// Maximum time to wait for the cluster to converge, for example on a leader or a member list.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for a single attempt of a request that is retried.
-const ANSWER: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between polls while waiting for a condition.
-const BREATH: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const LEARNER_BEHIND: &str = "etcdserver: can only promote a learner member which is in sync with leader";
 /// Text that a Go etcd member logs once the cluster has agreed on its version.
 const VERSION_KNOWN: &str = "\"updated storage version\",\"new-storage-version\":\"3.7.0\"";
@@ -29,13 +29,13 @@ pub struct Cluster {
 }
 
 /// Returns a launch configuration for each member of a new cluster, with data directories under `dir`.
-pub fn plan(binary: &Path, folder: &Path, count: usize) -> Vec<Launch> {
-    plan_placed(&vec![binary.to_owned(); count], folder, |_, launch| launch)
+pub fn plan(binary: &Path, dir: &Path, count: usize) -> Vec<Launch> {
+    plan_with(&vec![binary.to_owned(); count], dir, |_, launch| launch)
 }
 
 /// Like [`plan`], but takes a binary per member and lets `configure` change each member's addresses.
-pub fn plan_placed(binaries: &[PathBuf], folder: &Path, place: impl Fn(usize, Launch) -> Launch) -> Vec<Launch> {
-    let launch = |(n, binary): (usize, &PathBuf)| place(n, Launch::new(binary, &folder.join(format!("m{}", n + 1))));
+pub fn plan_with(binaries: &[PathBuf], dir: &Path, configure: impl Fn(usize, Launch) -> Launch) -> Vec<Launch> {
+    let launch = |(n, binary): (usize, &PathBuf)| configure(n, Launch::new(binary, &dir.join(format!("m{}", n + 1))));
     let launches: Vec<Launch> = binaries.iter().enumerate().map(launch).collect();
     let all = initial_cluster(&launches);
     let named = |(n, launch): (usize, Launch)| {
@@ -52,8 +52,8 @@ pub fn initial_cluster(launches: &[Launch]) -> String {
 
 impl Cluster {
     /// Bootstraps a Go etcd cluster and waits until it has agreed on the cluster version.
-    pub fn found(binary: &Path, folder: &Path, count: usize) -> Cluster {
-        let members = start_on_free_ports(folder, || plan(binary, folder, count)).1;
+    pub fn bootstrap(binary: &Path, dir: &Path, count: usize) -> Cluster {
+        let members = start_on_free_ports(dir, || plan(binary, dir, count)).1;
         let cluster = Cluster { members };
         cluster.wait_for_log(VERSION_KNOWN);
         cluster
@@ -63,14 +63,14 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns the first startup failure. The other members are stopped.
-    pub fn start(launches: &[Launch]) -> Result<Cluster, Refusal> {
+    pub fn start(launches: &[Launch]) -> Result<Cluster, StartFailure> {
         Ok(Cluster { members: start_all(launches)? })
     }
 
     /// Waits until every member has logged `text`.
     pub fn wait_for_log(&self, text: &str) {
         for member in &self.members {
-            assert!(member.wait_for_log(text, PATIENCE), "{text} not found in log:\n{}", member.log());
+            assert!(member.wait_for_log(text, CLUSTER_TIMEOUT), "{text} not found in log:\n{}", member.log());
         }
     }
 
@@ -80,7 +80,7 @@ impl Cluster {
     }
 }
 
-fn start_all(launches: &[Launch]) -> Result<Vec<Server>, Refusal> {
+fn start_all(launches: &[Launch]) -> Result<Vec<Server>, StartFailure> {
     std::thread::scope(|scope| {
         let starts: Vec<_> = launches.iter().map(|launch| scope.spawn(|| launch.try_start())).collect();
         starts.into_iter().map(|start| start.join().expect("member startup thread panicked")).collect()
@@ -88,61 +88,61 @@ fn start_all(launches: &[Launch]) -> Result<Vec<Server>, Refusal> {
 }
 
 /// Starts the members returned by `plan`, retrying with new ports if another process has taken one.
-fn start_on_free_ports(folder: &Path, plan: impl Fn() -> Vec<Launch>) -> (Vec<Launch>, Vec<Server>) {
+fn start_on_free_ports(dir: &Path, plan: impl Fn() -> Vec<Launch>) -> (Vec<Launch>, Vec<Server>) {
     for _ in 0..5 {
         let launches = plan();
         match start_all(&launches) {
             Ok(members) => return (launches, members),
-            Err(refusal) if refusal.log.contains("address already in use") => {
+            Err(error) if error.log.contains("address already in use") => {
                 // Wipe the data, because members that did start have persisted their peers' old ports.
-                std::fs::remove_dir_all(folder).expect("failed to remove the test directory");
-                std::fs::create_dir_all(folder).expect("failed to create the test directory");
+                std::fs::remove_dir_all(dir).expect("failed to remove the test directory");
+                std::fs::create_dir_all(dir).expect("failed to create the test directory");
             }
-            Err(refusal) => panic!("a member did not start: {refusal}"),
+            Err(error) => panic!("a member did not start: {error}"),
         }
     }
     panic!("no free ports")
 }
 
 /// Starts a single-member cluster and adds a learner. Returns the voter and the learner.
-pub async fn with_learner(binary: &Path, folder: &Path) -> (Server, Server) {
-    let voter = Launch::new(binary, &folder.join("voter")).start();
-    let launch = Launch::new(binary, &folder.join("learner"));
+pub async fn with_learner(binary: &Path, dir: &Path) -> (Server, Server) {
+    let voter = Launch::new(binary, &dir.join("voter")).start();
+    let launch = Launch::new(binary, &dir.join("learner"));
     let request = pb::MemberAddRequest { peer_ur_ls: vec![launch.peer_url()], is_learner: true };
     let wire = Wire::connect(&voter.client_url()).await;
-    let _: pb::MemberAddResponse = wire.unary(ask::MEMBER_ADD, &request).await.expect("failed to add a learner");
+    let _: pb::MemberAddResponse = wire.unary(request::MEMBER_ADD, &request).await.expect("failed to add a learner");
     let cluster = format!("--initial-cluster=default={},learner={}", voter.launch().peer_url(), launch.peer_url());
     let launch = launch.with_flags(&["--name=learner", "--initial-cluster-state=existing", &cluster]);
-    (voter, launch.try_start().unwrap_or_else(|refusal| panic!("{refusal}")))
+    (voter, launch.try_start().unwrap_or_else(|error| panic!("{error}")))
 }
 
 /// A cluster whose members can be stopped, restarted, added and removed by index. Running members are killed on drop.
 #[derive(Debug)]
-pub struct Seats {
+pub struct TestCluster {
     launches: Vec<Launch>,
     running: Vec<Option<Server>>,
 }
 
-impl Seats {
+impl TestCluster {
     /// Bootstraps a cluster on free ports with one member per binary, passing `flags` to each.
-    pub fn found(binaries: &[PathBuf], folder: &Path, flags: &[&str]) -> Seats {
-        Seats::found_placed(binaries, folder, |_, launch| launch.with_flags(flags))
+    pub fn bootstrap(binaries: &[PathBuf], dir: &Path, flags: &[&str]) -> TestCluster {
+        TestCluster::bootstrap_with(binaries, dir, |_, launch| launch.with_flags(flags))
     }
 
     /// Like [`TestCluster::bootstrap`], but lets `configure` change each member's launch configuration.
-    pub fn found_placed(binaries: &[PathBuf], folder: &Path, place: impl Fn(usize, Launch) -> Launch) -> Seats {
-        let data = folder.join("members");
+    pub fn bootstrap_with(binaries: &[PathBuf], dir: &Path, configure: impl Fn(usize, Launch) -> Launch) -> TestCluster {
+        let data = dir.join("members");
         std::fs::create_dir_all(&data).expect("failed to create the test directory");
-        let (launches, servers) = start_on_free_ports(&data, || plan_placed(binaries, &data, &place));
-        Seats { launches, running: servers.into_iter().map(Some).collect() }
+        let (launches, servers) = start_on_free_ports(&data, || plan_with(binaries, &data, &configure));
+        TestCluster { launches, running: servers.into_iter().map(Some).collect() }
     }
 
     /// Starts members from complete launch configurations, without adding any flags.
-    pub fn of(launches: Vec<Launch>) -> Seats {
-        let seats: Vec<usize> = (0..launches.len()).collect();
-        let running = seats.iter().map(|_| None).collect();
-        let mut all = Seats { launches, running };
-        all.start_these(&seats);
+    pub fn from_launches(launches: Vec<Launch>) -> TestCluster {
+        let indexes: Vec<usize> = (0..launches.len()).collect();
+        let running = indexes.iter().map(|_| None).collect();
+        let mut all = TestCluster { launches, running };
+        all.start_members(&indexes);
         all
     }
 
@@ -178,57 +178,57 @@ impl Seats {
 
     /// Kills a member.
     pub fn kill(&mut self, n: usize) {
-        self.taken(n).kill();
+        self.take_server(n).kill();
     }
 
     /// Stops member `n` gracefully and waits for it to exit.
     pub fn stop(&mut self, n: usize) -> ExitStatus {
-        self.taken(n).stop()
+        self.take_server(n).stop()
     }
 
     /// Takes ownership of the process of member `n`, so that the test can terminate it.
-    pub fn taken(&mut self, n: usize) -> Server {
+    pub fn take_server(&mut self, n: usize) -> Server {
         self.running[n].take().unwrap_or_else(|| panic!("member {n} is not running"))
     }
 
     /// Starts member `n` and waits until it serves clients.
     pub fn start(&mut self, n: usize) {
-        self.start_these(&[n]);
+        self.start_members(&[n]);
     }
 
     /// Starts several members concurrently, because they may need each other to reach quorum.
-    pub fn start_these(&mut self, seats: &[usize]) {
-        let launches: Vec<Launch> = seats.iter().map(|n| self.launches[*n].clone()).collect();
-        let servers = start_all(&launches).unwrap_or_else(|refusal| panic!("{seats:?}: {refusal}"));
-        for (n, server) in seats.iter().zip(servers) {
+    pub fn start_members(&mut self, indexes: &[usize]) {
+        let launches: Vec<Launch> = indexes.iter().map(|n| self.launches[*n].clone()).collect();
+        let servers = start_all(&launches).unwrap_or_else(|error| panic!("{indexes:?}: {error}"));
+        for (n, server) in indexes.iter().zip(servers) {
             self.running[*n] = Some(server);
         }
     }
 
     /// Adds a voter via member `via` and starts it with the flags that `etcdctl member add` prints. Returns the new member's index.
-    pub async fn join(&mut self, through: usize, launch: Launch) -> usize {
-        self.join_as(through, launch, false).await
+    pub async fn join(&mut self, via: usize, launch: Launch) -> usize {
+        self.join_as(via, launch, false).await
     }
 
     /// Like [`TestCluster::join`], but adds a learner if `is_learner` is true.
-    pub async fn join_as(&mut self, through: usize, launch: Launch, is_learner: bool) -> usize {
+    pub async fn join_as(&mut self, via: usize, launch: Launch, is_learner: bool) -> usize {
         let request = pb::MemberAddRequest { peer_ur_ls: vec![launch.peer_url()], is_learner };
-        let added: pb::MemberAddResponse = self.reconfigure(through, ask::MEMBER_ADD, &request).await;
+        let added: pb::MemberAddResponse = self.reconfigure(via, request::MEMBER_ADD, &request).await;
         self.start_added(launch, &added.members).await
     }
 
     /// Adds a learner with a mistyped peer URL (one extra digit), corrects the URL, and starts the learner. Returns its index.
-    pub async fn join_after_a_slip(&mut self, through: usize, launch: Launch) -> usize {
+    pub async fn join_after_url_typo(&mut self, via: usize, launch: Launch) -> usize {
         let request = pb::MemberAddRequest { peer_ur_ls: vec![format!("{}0", launch.peer_url())], is_learner: true };
-        let added: pb::MemberAddResponse = self.reconfigure(through, ask::MEMBER_ADD, &request).await;
-        self.all_list(added.members.len()).await;
+        let added: pb::MemberAddResponse = self.reconfigure(via, request::MEMBER_ADD, &request).await;
+        self.wait_for_member_count_on_all(added.members.len()).await;
         let id = added.member.expect("MemberAdd should return the new member").id;
         let request = pb::MemberUpdateRequest { id, peer_ur_ls: vec![launch.peer_url()] };
-        let updated: pb::MemberUpdateResponse = self.reconfigure(through, ask::MEMBER_UPDATE, &request).await;
+        let updated: pb::MemberUpdateResponse = self.reconfigure(via, request::MEMBER_UPDATE, &request).await;
         // The new member may fetch the member list from any peer, and exits if that peer still has the mistyped URL.
-        let is_mended = |member: &pb::Member| member.id == id && member.peer_ur_ls == request.peer_ur_ls;
+        let is_corrected = |member: &pb::Member| member.id == id && member.peer_ur_ls == request.peer_ur_ls;
         for n in self.running() {
-            self.list_until(n, |members| members.iter().any(is_mended)).await;
+            self.wait_for_member_list(n, |members| members.iter().any(is_corrected)).await;
         }
         self.start_added(launch, &updated.members).await
     }
@@ -241,7 +241,7 @@ impl Seats {
         };
         let initial: Vec<String> = members.iter().map(named).collect();
         // The new member may fetch the member list from any peer, and exits if it is not yet on that peer's list.
-        self.all_list(members.len()).await;
+        self.wait_for_member_count_on_all(members.len()).await;
         self.launches.push(launch.with_flags(&[
             &format!("--name={name}"),
             &format!("--initial-cluster={}", initial.join(",")),
@@ -253,106 +253,106 @@ impl Seats {
     }
 
     /// Waits until the local member list of member `n` has `members` entries.
-    async fn lists(&self, n: usize, members: usize) {
-        self.list_until(n, |list| list.len() == members).await;
+    async fn wait_for_member_count(&self, n: usize, members: usize) {
+        self.wait_for_member_list(n, |list| list.len() == members).await;
     }
 
-    async fn list_until(&self, n: usize, is_so: impl Fn(&[pb::Member]) -> bool) {
-        let (wire, end) = (self.wire(n), Instant::now() + PATIENCE);
+    async fn wait_for_member_list(&self, n: usize, condition: impl Fn(&[pb::Member]) -> bool) {
+        let (wire, deadline) = (self.wire(n), Instant::now() + CLUSTER_TIMEOUT);
         loop {
             let request = pb::MemberListRequest { linearizable: false };
-            let list: Result<pb::MemberListResponse, Status> = wire.unary(ask::MEMBER_LIST, &request).await;
-            if list.as_ref().is_ok_and(|list| is_so(&list.members)) {
+            let list: Result<pb::MemberListResponse, Status> = wire.unary(request::MEMBER_LIST, &request).await;
+            if list.as_ref().is_ok_and(|list| condition(&list.members)) {
                 return;
             }
-            assert!(Instant::now() < end, "member {n} did not apply the membership change: {list:?}\n{}", self.logs());
-            tokio::time::sleep(BREATH).await;
+            assert!(Instant::now() < deadline, "member {n} did not apply the membership change: {list:?}\n{}", self.logs());
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Removes member `n` via member `via` and waits for it to exit with status 0. Returns the removed member's log.
-    pub async fn remove(&mut self, n: usize, through: usize) -> String {
+    pub async fn remove(&mut self, n: usize, via: usize) -> String {
         let request = pb::MemberRemoveRequest { id: self.id(n).await };
-        let _: pb::MemberRemoveResponse = self.reconfigure(through, ask::MEMBER_REMOVE, &request).await;
-        let mut server = self.taken(n);
-        let status = server.ended();
+        let _: pb::MemberRemoveResponse = self.reconfigure(via, request::MEMBER_REMOVE, &request).await;
+        let mut server = self.take_server(n);
+        let status = server.wait_for_exit();
         let log = server.log();
         assert!(status.code() == Some(0) && log.contains("permanently removed from the cluster"), "{status}: {log}");
         log
     }
 
     /// Promotes learner `n` to a voter by sending the request to member `via`.
-    pub async fn promote(&self, n: usize, through: usize) {
+    pub async fn promote(&self, n: usize, via: usize) {
         let request = pb::MemberPromoteRequest { id: self.id(n).await };
-        let promoted: pb::MemberPromoteResponse = self.reconfigure(through, ask::MEMBER_PROMOTE, &request).await;
+        let promoted: pb::MemberPromoteResponse = self.reconfigure(via, request::MEMBER_PROMOTE, &request).await;
         assert!(promoted.members.iter().any(|member| member.id == request.id && !member.is_learner), "{promoted:?}");
     }
 
     /// Adds a second peer URL to member `n` and removes it again, waiting for all running members to apply each change.
-    pub async fn readdress(&self, n: usize, through: usize) {
+    pub async fn cycle_peer_urls(&self, n: usize, via: usize) {
         let (id, own) = (self.id(n).await, self.launches[n].peer_url());
         for urls in [vec![format!("http://127.0.0.1:{}", free_port()), own.clone()], vec![own.clone()]] {
             let request = pb::MemberUpdateRequest { id, peer_ur_ls: urls.clone() };
-            let _: pb::MemberUpdateResponse = self.reconfigure(through, ask::MEMBER_UPDATE, &request).await;
+            let _: pb::MemberUpdateResponse = self.reconfigure(via, request::MEMBER_UPDATE, &request).await;
             for member in self.running() {
-                let is_there = |member: &pb::Member| member.id == id && member.peer_ur_ls.len() == urls.len();
-                self.list_until(member, |members| members.iter().any(is_there)).await;
+                let is_updated = |member: &pb::Member| member.id == id && member.peer_ur_ls.len() == urls.len();
+                self.wait_for_member_list(member, |members| members.iter().any(is_updated)).await;
             }
         }
     }
 
     /// Adds a learner that is never started and removes it again, both via member `via`. Waits for all running members to apply each change.
-    pub async fn change_members(&self, through: usize) {
-        let added = self.invite(through, true).await;
+    pub async fn change_members(&self, via: usize) {
+        let added = self.add_unstarted_member(via, true).await;
         let request = pb::MemberRemoveRequest { id: added.member.expect("MemberAdd should return the new member").id };
-        let _: pb::MemberRemoveResponse = self.reconfigure(through, ask::MEMBER_REMOVE, &request).await;
-        self.all_list(added.members.len() - 1).await;
+        let _: pb::MemberRemoveResponse = self.reconfigure(via, request::MEMBER_REMOVE, &request).await;
+        self.wait_for_member_count_on_all(added.members.len() - 1).await;
     }
 
     /// Adds a member that is never started, and waits for all running members to list it.
-    pub async fn invite(&self, through: usize, is_learner: bool) -> pb::MemberAddResponse {
+    pub async fn add_unstarted_member(&self, via: usize, is_learner: bool) -> pb::MemberAddResponse {
         // Use a fresh URL, because member IDs are derived from the URL and the current second, and a removed ID cannot be reused.
         let url = format!("http://127.0.0.1:{}", free_port());
         let request = pb::MemberAddRequest { peer_ur_ls: vec![url], is_learner };
-        let added: pb::MemberAddResponse = self.reconfigure(through, ask::MEMBER_ADD, &request).await;
-        self.all_list(added.members.len()).await;
+        let added: pb::MemberAddResponse = self.reconfigure(via, request::MEMBER_ADD, &request).await;
+        self.wait_for_member_count_on_all(added.members.len()).await;
         added
     }
 
-    async fn all_list(&self, members: usize) {
+    async fn wait_for_member_count_on_all(&self, members: usize) {
         for n in self.running() {
-            self.lists(n, members).await;
+            self.wait_for_member_count(n, members).await;
         }
     }
 
     /// Sends a membership change, with retries because the server rejects it until peers have been connected for 5 s.
     async fn reconfigure<A: prost::Message + Default>(
         &self,
-        through: usize,
+        via: usize,
         path: &'static str,
         request: &impl prost::Message,
     ) -> A {
-        let (wire, end) = (Wire::lazy(&self.url(through), PATIENCE), Instant::now() + PATIENCE);
+        let (wire, deadline) = (Wire::lazy(&self.url(via), CLUSTER_TIMEOUT), Instant::now() + CLUSTER_TIMEOUT);
         loop {
             match wire.unary(path, request).await {
-                Ok(answer) => return answer,
+                Ok(response) => return response,
                 Err(e) => {
-                    let early = ["etcdserver: unhealthy cluster", LEARNER_BEHIND].contains(&e.message());
-                    assert!(early && Instant::now() < end, "{path} via member {through} failed: {e}\n{}", self.logs());
+                    let retryable = ["etcdserver: unhealthy cluster", LEARNER_BEHIND].contains(&e.message());
+                    assert!(retryable && Instant::now() < deadline, "{path} via member {via} failed: {e}\n{}", self.logs());
                 }
             }
-            tokio::time::sleep(BREATH).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns a client for member `n`. It connects lazily, so the member need not be running yet.
     pub fn wire(&self, n: usize) -> Wire {
-        Wire::lazy(&self.url(n), ANSWER)
+        Wire::lazy(&self.url(n), ATTEMPT_TIMEOUT)
     }
 
     /// Returns a client for member `n` that retries requests across leader changes.
-    pub fn steady(&self, n: usize) -> Wire {
-        Wire::steady(&self.url(n))
+    pub fn retrying(&self, n: usize) -> Wire {
+        Wire::retrying(&self.url(n))
     }
 
     /// Returns the Status response of member `n`.
@@ -360,12 +360,12 @@ impl Seats {
     /// # Errors
     /// Fails if the member does not respond.
     pub async fn status(&self, n: usize) -> Result<pb::StatusResponse, Status> {
-        self.wire(n).unary(ask::STATUS, &pb::StatusRequest {}).await
+        self.wire(n).unary(request::STATUS, &pb::StatusRequest {}).await
     }
 
     /// Returns the member ID of member `n`.
     pub async fn id(&self, n: usize) -> u64 {
-        let status: Result<pb::StatusResponse, Status> = self.steady(n).unary(ask::STATUS, &pb::StatusRequest {}).await;
+        let status: Result<pb::StatusResponse, Status> = self.retrying(n).unary(request::STATUS, &pb::StatusRequest {}).await;
         status.unwrap_or_else(|e| panic!("member {n}: {e}")).header.expect("response should have a header").member_id
     }
 
@@ -377,14 +377,14 @@ impl Seats {
 
     /// Returns the term of the leader that all running members follow.
     pub async fn term(&self) -> u64 {
-        let wire = self.steady(self.leader().await);
-        let status: pb::StatusResponse = wire.unary(ask::STATUS, &pb::StatusRequest {}).await.expect("Status request to the leader failed");
+        let wire = self.retrying(self.leader().await);
+        let status: pb::StatusResponse = wire.unary(request::STATUS, &pb::StatusRequest {}).await.expect("Status request to the leader failed");
         status.raft_term
     }
 
     /// Makes member `n` the leader, transferring leadership if necessary.
-    pub async fn let_lead(&self, n: usize) {
-        let (request, end) = (pb::MoveLeaderRequest { target_id: self.id(n).await }, Instant::now() + PATIENCE);
+    pub async fn ensure_leader(&self, n: usize) {
+        let (request, deadline) = (pb::MoveLeaderRequest { target_id: self.id(n).await }, Instant::now() + CLUSTER_TIMEOUT);
         loop {
             let leader = self.leader().await;
             if leader == n {
@@ -392,27 +392,27 @@ impl Seats {
             }
             // Retry, because a slow disk can delay a vote until the leadership transfer times out.
             let moved: Result<pb::MoveLeaderResponse, Status> =
-                self.wire(leader).unary(ask::MOVE_LEADER, &request).await;
-            assert!(moved.is_ok() || Instant::now() < end, "member {leader} did not transfer leadership: {moved:?}\n{}", self.logs());
+                self.wire(leader).unary(request::MOVE_LEADER, &request).await;
+            assert!(moved.is_ok() || Instant::now() < deadline, "member {leader} did not transfer leadership: {moved:?}\n{}", self.logs());
         }
     }
 
     /// Like [`TestCluster::leader`], but considers only the given members.
-    pub async fn leader_among(&self, seats: &[usize]) -> usize {
-        let end = Instant::now() + PATIENCE;
+    pub async fn leader_among(&self, indexes: &[usize]) -> usize {
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
         loop {
             let mut seen = Vec::new();
-            for n in seats {
+            for n in indexes {
                 seen.extend(self.status(*n).await.ok().map(|status| (*n, status)));
             }
             let views: BTreeSet<_> = seen.iter().map(|(_, status)| (status.leader, status.raft_term)).collect();
             let own = |status: &pb::StatusResponse| status.header.as_ref().map(|header| header.member_id);
             let leader = seen.iter().find(|(_, status)| own(status) == Some(status.leader));
-            if let (Some((n, _)), 1, true) = (leader, views.len(), seen.len() == seats.len()) {
+            if let (Some((n, _)), 1, true) = (leader, views.len(), seen.len() == indexes.len()) {
                 return *n;
             }
-            assert!(Instant::now() < end, "members did not agree on a leader: {views:?}\n{}", self.logs());
-            tokio::time::sleep(BREATH).await;
+            assert!(Instant::now() < deadline, "members did not agree on a leader: {views:?}\n{}", self.logs());
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -421,40 +421,40 @@ impl Seats {
     /// # Errors
     /// Returns the member's error, or a timeout error if it does not respond.
     pub async fn put(&self, n: usize, key: &str) -> Result<i64, Status> {
-        let wire = Wire::lazy(&self.url(n), crate::wire::PATIENCE);
-        let done: pb::PutResponse = wire.unary(ask::PUT, &ask::put(key, "v")).await?;
-        Ok(done.header.expect("response should have a header").revision)
+        let wire = Wire::lazy(&self.url(n), crate::wire::RPC_TIMEOUT);
+        let response: pb::PutResponse = wire.unary(request::PUT, &request::put(key, "v")).await?;
+        Ok(response.header.expect("response should have a header").revision)
     }
 
     /// Puts `key` via member `n`, retrying until it succeeds, and returns the revision.
-    pub async fn put_soon(&self, n: usize, key: &str) -> i64 {
-        let (wire, end) = (self.wire(n), Instant::now() + PATIENCE);
+    pub async fn put_with_retry(&self, n: usize, key: &str) -> i64 {
+        let (wire, deadline) = (self.wire(n), Instant::now() + CLUSTER_TIMEOUT);
         loop {
-            let done: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put(key, "v")).await;
-            match done {
-                Ok(done) => return done.header.expect("response should have a header").revision,
-                Err(e) => assert!(Instant::now() < end, "put of {key} via member {n} failed: {e}\n{}", self.logs()),
+            let response: Result<pb::PutResponse, Status> = wire.unary(request::PUT, &request::put(key, "v")).await;
+            match response {
+                Ok(response) => return response.header.expect("response should have a header").revision,
+                Err(e) => assert!(Instant::now() < deadline, "put of {key} via member {n} failed: {e}\n{}", self.logs()),
             }
-            tokio::time::sleep(BREATH).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Writes a key via each running member, waits until all members have applied the writes, and asserts that their KV hashes match.
-    pub async fn agree(&self) {
+    pub async fn assert_consistent(&self) {
         let mut revision = 0;
         for n in self.running() {
-            revision = self.put_soon(n, &format!("agree{n}")).await;
+            revision = self.put_with_retry(n, &format!("agree{n}")).await;
         }
-        self.agree_at(revision).await;
+        self.assert_consistent_at(revision).await;
     }
 
     /// Waits until all running members have applied `revision`, and asserts that their KV hashes at that revision match.
-    pub async fn agree_at(&self, revision: i64) {
+    pub async fn assert_consistent_at(&self, revision: i64) {
         let mut hashes = BTreeSet::new();
         for n in self.running() {
-            self.reaches(n, revision).await;
+            self.wait_for_revision(n, revision).await;
             let hash: Result<pb::HashKvResponse, Status> =
-                self.steady(n).unary(ask::HASH_KV, &ask::hash_kv(revision)).await;
+                self.retrying(n).unary(request::HASH_KV, &request::hash_kv(revision)).await;
             let hash = hash.unwrap_or_else(|e| panic!("HashKV failed on member {n}: {e}"));
             // etcd 3.5 does not report `hash_revision`.
             assert!([0, revision].contains(&hash.hash_revision), "{hash:?}");
@@ -464,27 +464,27 @@ impl Seats {
     }
 
     /// Waits until a member has applied a revision.
-    pub async fn reaches(&self, n: usize, revision: i64) {
-        let end = Instant::now() + PATIENCE;
+    pub async fn wait_for_revision(&self, n: usize, revision: i64) {
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
         loop {
             let status = self.status(n).await;
             let reached = status.as_ref().ok().and_then(|s| s.header.as_ref()).map(|header| header.revision);
             if reached >= Some(revision) {
                 return;
             }
-            assert!(Instant::now() < end, "member {n} did not reach revision {revision}: {status:?}\n{}", self.logs());
-            tokio::time::sleep(BREATH).await;
+            assert!(Instant::now() < deadline, "member {n} did not reach revision {revision}: {status:?}\n{}", self.logs());
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns the last 40 log lines of each running member, for use in failure messages.
     pub fn logs(&self) -> String {
-        let end = |server: &Server| {
+        let tail = |server: &Server| {
             let log = server.log();
             let lines: Vec<&str> = log.lines().collect();
             lines[lines.len().saturating_sub(40)..].join("\n")
         };
-        let one = |n: usize| format!("== member {n}\n{}\n", end(self.server(n)));
-        self.running().into_iter().map(one).collect()
+        let section = |n: usize| format!("== member {n}\n{}\n", tail(self.server(n)));
+        self.running().into_iter().map(section).collect()
     }
 }

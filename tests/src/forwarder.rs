@@ -14,7 +14,7 @@ pub struct Forwarder {
 #[derive(Debug, Default)]
 struct State {
     cut: bool,
-    ended: bool,
+    shut_down: bool,
     /// The client-side and server-side sockets of all forwarded connections.
     streams: Vec<TcpStream>,
 }
@@ -35,11 +35,11 @@ impl Forwarder {
         let (shared, to) = (state.clone(), to.to_owned());
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                if with(&shared, |state| state.ended) {
+                if with(&shared, |state| state.shut_down) {
                     return;
                 }
                 // If forwarding fails, the client sees its connection close.
-                drop(stream.and_then(|stream| pass_on(stream, &to, &shared)));
+                drop(stream.and_then(|stream| forward(stream, &to, &shared)));
             }
         });
         Forwarder { address, state }
@@ -70,13 +70,13 @@ impl Forwarder {
 impl Drop for Forwarder {
     fn drop(&mut self) {
         self.cut();
-        with(&self.state, |state| state.ended = true);
+        with(&self.state, |state| state.shut_down = true);
         // Wake the accept thread so that it exits.
         drop(TcpStream::connect(self.address));
     }
 }
 
-fn pass_on(client: TcpStream, to: &str, state: &Mutex<State>) -> io::Result<()> {
+fn forward(client: TcpStream, to: &str, state: &Mutex<State>) -> io::Result<()> {
     let server = TcpStream::connect(to)?;
     let both = [client.try_clone()?, server.try_clone()?];
     let is_cut = with(state, |state| {

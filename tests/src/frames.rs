@@ -29,7 +29,7 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the connection preface followed by an empty SETTINGS frame.
-pub fn greeting() -> Vec<u8> {
+pub fn preface_and_settings() -> Vec<u8> {
     [PREFACE.to_vec(), frame(4, 0, 0, &[])].concat()
 }
 
@@ -37,10 +37,10 @@ pub fn greeting() -> Vec<u8> {
 ///
 /// # Panics
 /// Panics if the server sends another frame first, or nothing within two minutes.
-pub fn announced(address: &str) -> Vec<u8> {
+pub fn server_settings(address: &str) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).expect("failed to connect to the server");
     stream.set_read_timeout(Some(Duration::from_secs(120))).expect("a nonzero timeout is valid");
-    stream.write_all(&greeting()).expect("failed to send the connection preface");
+    stream.write_all(&preface_and_settings()).expect("failed to send the connection preface");
     let mut head = [0; 9];
     stream.read_exact(&mut head).expect("failed to read the frame header");
     assert_eq!(head[3], 4, "the first frame should be SETTINGS");
@@ -61,8 +61,8 @@ pub fn field(name: &str, value: &str) -> Vec<u8> {
 }
 
 /// Returns the HEADERS frame that starts a gRPC call and leaves the stream open.
-pub fn call(stream: u32, path: &str, more: &[(&str, &str)]) -> Vec<u8> {
-    let always = [
+pub fn call(stream: u32, path: &str, extra_headers: &[(&str, &str)]) -> Vec<u8> {
+    let standard_headers = [
         (":method", "POST"),
         (":scheme", "http"),
         (":path", path),
@@ -70,34 +70,34 @@ pub fn call(stream: u32, path: &str, more: &[(&str, &str)]) -> Vec<u8> {
         ("content-type", "application/grpc"),
         ("te", "trailers"),
     ];
-    let block: Vec<u8> = always.iter().chain(more).flat_map(|(name, value)| field(name, value)).collect();
+    let block: Vec<u8> = standard_headers.iter().chain(extra_headers).flat_map(|(name, value)| field(name, value)).collect();
     frame(1, 4, stream, &block)
 }
 
 /// How a server reacted on a connection: whether it sent GOAWAY and whether it closed the connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Fate {
+pub struct ConnectionOutcome {
     /// Error code and debug data of the last GOAWAY.
     pub goaway: Option<(u32, String)>,
     pub closed: bool,
 }
 
 /// Sends `bytes` on a new connection and reads until the server closes it or is silent for `timeout`.
-pub fn fate(address: &str, bytes: &[u8], patience: Duration) -> Fate {
+pub fn send_and_observe(address: &str, bytes: &[u8], timeout: Duration) -> ConnectionOutcome {
     let mut stream = TcpStream::connect(address).expect("failed to connect to the server");
-    stream.set_read_timeout(Some(patience)).expect("a nonzero timeout is valid");
+    stream.set_read_timeout(Some(timeout)).expect("a nonzero timeout is valid");
     let mut writer = stream.try_clone().expect("failed to clone the socket");
     let bytes = bytes.to_vec();
     // Ignore write errors, because the server may legitimately close the connection before it has read everything.
     let writing = std::thread::spawn(move || drop(writer.write_all(&bytes)));
-    let mut answer = Vec::new();
-    let closed = match stream.read_to_end(&mut answer) {
+    let mut received = Vec::new();
+    let closed = match stream.read_to_end(&mut received) {
         Ok(_) => true,
         Err(e) => !matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
     };
     drop(stream.shutdown(std::net::Shutdown::Both));
     writing.join().expect("writer thread panicked");
-    Fate { goaway: last_goaway(&answer), closed }
+    ConnectionOutcome { goaway: last_goaway(&received), closed }
 }
 
 fn last_goaway(mut bytes: &[u8]) -> Option<(u32, String)> {

@@ -7,7 +7,7 @@
 //! * All keys, with their revisions, versions and leases, match a model that replayed the events.
 //! * HashKV matches the hash computed from the model's records.
 
-use crate::ask::{self, Op};
+use crate::request::{self, Op};
 use crate::process::Server;
 use crate::rng::Rng;
 use crate::wire::Wire;
@@ -39,7 +39,7 @@ struct Journal {
     /// Acknowledged writes, keyed by the revision in the response.
     acknowledged: BTreeMap<i64, Write>,
     /// Writes that got no response or an error, and so may or may not have been applied.
-    open: Vec<Write>,
+    indeterminate: Vec<Write>,
     /// Highest revision that may be compacted, because everything up to it has been verified.
     compactable: i64,
     compacted: i64,
@@ -67,20 +67,20 @@ impl History {
     }
 
     /// Writes the key that is never deleted, grants the leases, and verifies the server. Call once, on a fresh server.
-    pub async fn found(&mut self, server: &Server) {
-        self.found_keys(server).await;
+    pub async fn init(&mut self, server: &Server) {
+        self.init_keys(server).await;
         self.verify(server).await;
     }
 
     /// Like [`History::init`], but skips verification, for a server of another etcd version.
-    pub async fn found_keys(&mut self, server: &Server) {
+    pub async fn init_keys(&mut self, server: &Server) {
         let wire = Wire::connect(&server.client_url()).await;
         for id in 1..=LEASES {
             let granted: Result<pb::LeaseGrantResponse, Status> =
-                wire.unary(ask::GRANT, &ask::grant(id, 100_000)).await;
+                wire.unary(request::GRANT, &request::grant(id, 100_000)).await;
             granted.expect("LeaseGrant failed on a fresh server");
         }
-        let put: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put(ANCHOR, "holds")).await;
+        let put: Result<pb::PutResponse, Status> = wire.unary(request::PUT, &request::put(ANCHOR, "holds")).await;
         put.expect("Put failed on a fresh server");
     }
 
@@ -91,36 +91,36 @@ impl History {
         let mut tasks = tokio::task::JoinSet::new();
         for worker in 0..workers {
             let rng = Rng::new(self.seed ^ (self.rounds << 32) ^ (worker << 16));
-            tasks.spawn(work(server.client_url(), worker, rng, self.journal.clone(), stopped.clone()));
+            tasks.spawn(run_worker(server.client_url(), worker, rng, self.journal.clone(), stopped.clone()));
         }
         let rng = Rng::new(self.seed ^ (self.rounds << 32) ^ 0xffff);
-        tasks.spawn(upkeep(server.client_url(), rng, self.journal.clone(), stopped));
+        tasks.spawn(run_maintenance(server.client_url(), rng, self.journal.clone(), stopped));
         Load { stop, tasks }
     }
 
     /// Verifies the server against the model, and panics on any mismatch.
     pub async fn verify(&mut self, server: &Server) {
         let wire = Wire::connect(&server.client_url()).await;
-        let now = revision(&wire).await;
-        self.verify_data(&wire, now).await;
+        let current_revision = revision(&wire).await;
+        self.verify_data(&wire, current_revision).await;
         self.compare_hash(&wire).await;
     }
 
     /// Like [`History::verify`], but skips HashKV, because older etcd versions compute the hash differently.
     pub async fn verify_keys(&mut self, server: &Server) {
         let wire = Wire::connect(&server.client_url()).await;
-        let now = revision(&wire).await;
-        self.verify_data(&wire, now).await;
+        let current_revision = revision(&wire).await;
+        self.verify_data(&wire, current_revision).await;
     }
 
-    async fn verify_data(&mut self, wire: &Wire, now: i64) {
-        assert!(now >= self.revision, "revision {now} is behind {}, which was seen before", self.revision);
-        self.replay(wire, now).await;
-        self.compare_journal(now);
+    async fn verify_data(&mut self, wire: &Wire, current_revision: i64) {
+        assert!(current_revision >= self.revision, "revision {current_revision} is behind {}, which was seen before", self.revision);
+        self.replay(wire, current_revision).await;
+        self.compare_journal(current_revision);
         self.compare_keys(wire).await;
         let mut journal = self.journal.lock().expect("journal mutex poisoned");
-        journal.compactable = now;
-        self.revision = now;
+        journal.compactable = current_revision;
+        self.revision = current_revision;
     }
 
     /// Returns the expected HashKV at `revision` for a store compacted at `compacted` (-1 if never compacted).
@@ -149,15 +149,15 @@ impl History {
         crc
     }
 
-    async fn replay(&mut self, wire: &Wire, now: i64) {
-        if now == self.revision {
+    async fn replay(&mut self, wire: &Wire, current_revision: i64) {
+        if current_revision == self.revision {
             return;
         }
         let start_revision = self.revision + 1;
-        let request = pb::WatchCreateRequest { start_revision, ..ask::watch(ask::FROM, ask::FROM) };
-        let mut stream = wire.stream(ask::WATCH, ask::create(request).encode_to_vec().into(), &[]);
+        let request = pb::WatchCreateRequest { start_revision, ..request::watch(request::FROM, request::FROM) };
+        let mut stream = wire.stream(request::WATCH, request::create(request).encode_to_vec().into(), &[]);
         let mut seen = self.revision;
-        while seen < now {
+        while seen < current_revision {
             let response: pb::WatchResponse =
                 stream.next().await.expect("watch stream failed").expect("watch stream ended early");
             assert!(!response.canceled, "watch from revision {start_revision} was canceled: {response:?}");
@@ -169,7 +169,7 @@ impl History {
                 self.apply(event, i64::try_from(sub).unwrap_or(i64::MAX));
             }
         }
-        assert_eq!(seen, now, "the last event should be at the store's current revision");
+        assert_eq!(seen, current_revision, "the last event should be at the store's current revision");
     }
 
     fn apply(&mut self, event: Event, sub: i64) {
@@ -191,23 +191,23 @@ impl History {
         self.records.insert(at, (false, kv));
     }
 
-    fn compare_journal(&mut self, now: i64) {
+    fn compare_journal(&mut self, current_revision: i64) {
         let mut journal = self.journal.lock().expect("journal mutex poisoned");
-        let mut open = std::mem::take(&mut journal.open);
+        let mut indeterminate = std::mem::take(&mut journal.indeterminate);
         let acknowledged = std::mem::take(&mut journal.acknowledged);
         drop(journal);
-        for main in self.revision + 1..=now {
+        for main in self.revision + 1..=current_revision {
             if acknowledged.contains_key(&main) || self.changes_at(main) == anchor() {
                 continue;
             }
             // An unacknowledged write is valid if a worker sent it and it was applied exactly once and completely.
             let found = self.changes_at(main);
-            let at = open.iter().position(|write| is_part(&found, &write.changes));
+            let at = indeterminate.iter().position(|write| matches_write(&found, &write.changes));
             let at = at.unwrap_or_else(|| panic!("revision {main} contains changes that no worker requested: {found:?}"));
-            open.swap_remove(at);
+            indeterminate.swap_remove(at);
         }
         for (main, write) in acknowledged {
-            assert!(main <= now, "write acknowledged at revision {main} was lost, the store is at revision {now}: {write:?}");
+            assert!(main <= current_revision, "write acknowledged at revision {main} was lost, the store is at revision {current_revision}: {write:?}");
             let found = self.changes_at(main);
             assert_eq!(found, write.changes, "stored changes differ from the write acknowledged at revision {main}");
             self.verified += 1;
@@ -221,16 +221,16 @@ impl History {
     }
 
     async fn compare_keys(&self, wire: &Wire) {
-        let held: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("Range failed");
+        let actual: pb::RangeResponse = wire.unary(request::RANGE, &request::all_keys()).await.expect("Range failed");
         let model: Vec<&KeyValue> = self.live.values().collect();
-        let held: Vec<&KeyValue> = held.kvs.iter().collect();
-        assert_eq!(held, model, "the server's keys differ from the model");
+        let actual: Vec<&KeyValue> = actual.kvs.iter().collect();
+        assert_eq!(actual, model, "the server's keys differ from the model");
     }
 
     async fn compare_hash(&self, wire: &Wire) {
-        let answer: pb::HashKvResponse = wire.unary(ask::HASH_KV, &ask::hash_kv(0)).await.expect("HashKV failed");
-        let model = self.hash(answer.hash_revision, answer.compact_revision);
-        assert_eq!(answer.hash, model, "HashKV differs from the model at revision {} (compacted at {})", answer.hash_revision, answer.compact_revision);
+        let response: pb::HashKvResponse = wire.unary(request::HASH_KV, &request::hash_kv(0)).await.expect("HashKV failed");
+        let model = self.hash(response.hash_revision, response.compact_revision);
+        assert_eq!(response.hash, model, "HashKV differs from the model at revision {} (compacted at {})", response.hash_revision, response.compact_revision);
     }
 }
 
@@ -239,15 +239,15 @@ fn anchor() -> Vec<(Bytes, Option<Bytes>)> {
 }
 
 /// Returns whether `found` contains exactly the `requested` changes. Deletes may be missing, because deleting a nonexistent key produces no event.
-fn is_part(found: &[(Bytes, Option<Bytes>)], asked: &[(Bytes, Option<Bytes>)]) -> bool {
+fn matches_write(found: &[(Bytes, Option<Bytes>)], requested: &[(Bytes, Option<Bytes>)]) -> bool {
     let puts =
         |changes: &[(Bytes, Option<Bytes>)]| changes.iter().filter(|c| c.1.is_some()).cloned().collect::<Vec<_>>();
-    puts(found) == puts(asked) && found.iter().all(|c| asked.contains(c))
+    puts(found) == puts(requested) && found.iter().all(|c| requested.contains(c))
 }
 
 async fn revision(wire: &Wire) -> i64 {
-    let answer: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get(ANCHOR)).await.expect("Range failed");
-    answer.header.expect("response should have a header").revision
+    let response: pb::RangeResponse = wire.unary(request::RANGE, &request::get(ANCHOR)).await.expect("Range failed");
+    response.header.expect("response should have a header").revision
 }
 
 /// Handle to the running workload tasks.
@@ -258,25 +258,25 @@ pub struct Load {
 
 impl Load {
     /// Stops the workers and waits for them to finish.
-    pub async fn end(mut self) {
+    pub async fn stop(mut self) {
         self.stop.send_replace(true);
-        while let Some(done) = self.tasks.join_next().await {
-            done.expect("worker panicked");
+        while let Some(result) = self.tasks.join_next().await {
+            result.expect("worker panicked");
         }
     }
 }
 
-async fn work(url: String, worker: u64, mut rng: Rng, journal: Arc<Mutex<Journal>>, stopped: watch::Receiver<bool>) {
+async fn run_worker(url: String, worker: u64, mut rng: Rng, journal: Arc<Mutex<Journal>>, stopped: watch::Receiver<bool>) {
     let wire = Wire::connect(&url).await;
     let mut count = 0u64;
     while !*stopped.borrow() {
         count += 1;
         let (request, write) = next_write(worker, &mut rng, count);
-        let answer: Result<pb::TxnResponse, Status> = wire.unary(ask::TXN, &request).await;
+        let response: Result<pb::TxnResponse, Status> = wire.unary(request::TXN, &request).await;
         let mut journal = journal.lock().expect("journal mutex poisoned");
-        match answer {
-            Ok(answer) => {
-                let deleted = answer.responses.iter().any(|r| {
+        match response {
+            Ok(response) => {
+                let deleted = response.responses.iter().any(|r| {
                     matches!(&r.response,
                     Some(pb::response_op::Response::ResponseDeleteRange(d)) if d.deleted == 0)
                 });
@@ -284,11 +284,11 @@ async fn work(url: String, worker: u64, mut rng: Rng, journal: Arc<Mutex<Journal
                     changes: write.changes.into_iter().filter(|(_, value)| value.is_some() || !deleted).collect(),
                 };
                 if !write.changes.is_empty() {
-                    journal.acknowledged.insert(answer.header.map_or(0, |h| h.revision), write);
+                    journal.acknowledged.insert(response.header.map_or(0, |h| h.revision), write);
                 }
             }
             Err(_) => {
-                journal.open.push(write);
+                journal.indeterminate.push(write);
                 return;
             }
         }
@@ -297,15 +297,15 @@ async fn work(url: String, worker: u64, mut rng: Rng, journal: Arc<Mutex<Journal
 
 /// Generates a random transaction with up to two puts and possibly a delete of another key.
 fn next_write(worker: u64, rng: &mut Rng, count: u64) -> (pb::TxnRequest, Write) {
-    let own = |n: u64| format!("w{worker}/{n:02}");
+    let worker_key = |n: u64| format!("w{worker}/{n:02}");
     let (mut ops, mut changes) = (Vec::new(), Vec::new());
     let first = rng.below(KEYS);
     let mut put = |rng: &mut Rng, n: u64| {
         let len = if rng.one_in(50) { 20_000 } else { rng.below(200) };
         let value = format!("{count} {}", rng.letters(len));
         let lease = if rng.one_in(4) { 1 + i64::try_from(rng.below(3)).unwrap_or(0) } else { 0 };
-        ops.push(pb::PutRequest { lease, ..ask::put(&own(n), &value) }.op());
-        changes.push((Bytes::from(own(n)), Some(Bytes::from(value))));
+        ops.push(pb::PutRequest { lease, ..request::put(&worker_key(n), &value) }.op());
+        changes.push((Bytes::from(worker_key(n)), Some(Bytes::from(value))));
     };
     if !rng.one_in(5) {
         put(rng, first);
@@ -314,15 +314,15 @@ fn next_write(worker: u64, rng: &mut Rng, count: u64) -> (pb::TxnRequest, Write)
         put(rng, (first + 1) % KEYS);
     }
     if changes.is_empty() || rng.one_in(6) {
-        let gone = own((first + 2) % KEYS);
-        ops.push(ask::delete(&gone, "").op());
-        changes.push((Bytes::from(gone), None));
+        let deleted_key = worker_key((first + 2) % KEYS);
+        ops.push(request::delete(&deleted_key, "").op());
+        changes.push((Bytes::from(deleted_key), None));
     }
-    (ask::txn(vec![], ops, vec![]), Write { changes })
+    (request::txn(vec![], ops, vec![]), Write { changes })
 }
 
 /// Requests compactions, defragmentations and database snapshots at random while the workers write.
-async fn upkeep(url: String, mut rng: Rng, journal: Arc<Mutex<Journal>>, stopped: watch::Receiver<bool>) {
+async fn run_maintenance(url: String, mut rng: Rng, journal: Arc<Mutex<Journal>>, stopped: watch::Receiver<bool>) {
     let wire = Wire::connect(&url).await;
     while !*stopped.borrow() {
         let pause = std::time::Duration::from_millis(1 + rng.below(40));
@@ -338,22 +338,22 @@ async fn upkeep(url: String, mut rng: Rng, journal: Arc<Mutex<Journal>>, stopped
                     continue;
                 }
                 let request = pb::CompactionRequest { revision: target, physical: rng.one_in(2) };
-                let done: Result<pb::CompactionResponse, Status> = wire.unary(ask::COMPACT, &request).await;
+                let result: Result<pb::CompactionResponse, Status> = wire.unary(request::COMPACT, &request).await;
                 // The compaction may have been applied even if the request failed.
                 journal.lock().expect("journal mutex poisoned").compacted = target;
-                if done.is_err_and(|e| e.code() != tonic::Code::OutOfRange) {
+                if result.is_err_and(|e| e.code() != tonic::Code::OutOfRange) {
                     return;
                 }
             }
             2 => {
-                let done: Result<pb::DefragmentResponse, Status> =
-                    wire.unary(ask::DEFRAGMENT, &pb::DefragmentRequest {}).await;
-                if done.is_err() {
+                let result: Result<pb::DefragmentResponse, Status> =
+                    wire.unary(request::DEFRAGMENT, &pb::DefragmentRequest {}).await;
+                if result.is_err() {
                     return;
                 }
             }
             _ => {
-                let (_, end) = wire.collect::<_, pb::SnapshotResponse>(ask::SNAPSHOT, &pb::SnapshotRequest {}).await;
+                let (_, end) = wire.collect::<_, pb::SnapshotResponse>(request::SNAPSHOT, &pb::SnapshotRequest {}).await;
                 if end.is_err() {
                     return;
                 }

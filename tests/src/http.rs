@@ -18,18 +18,18 @@ pub fn exchange(address: &str, request: &str) -> (String, String) {
 /// Like [`exchange`], but for a request that is not valid UTF-8.
 pub fn exchange_bytes(address: &str, request: &[u8]) -> (String, String) {
     let mut stream = TcpStream::connect(address).expect("failed to connect to the server");
-    stream.set_read_timeout(Some(crate::wire::PATIENCE)).expect("a nonzero timeout is valid");
+    stream.set_read_timeout(Some(crate::wire::RPC_TIMEOUT)).expect("a nonzero timeout is valid");
     stream.write_all(request).expect("failed to send the request");
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
+    let response = String::from_utf8_lossy(&response).into_owned();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
     (head.lines().next().unwrap_or_default().to_owned(), body.to_owned())
 }
 
 /// Summary of the response to a raw HTTP/2 request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Answer {
+pub struct H2Response {
     pub status: u16,
     /// The `content-type`, `grpc-status`, `grpc-message` and `grpc-encoding` fields found in the headers and trailers.
     pub fields: Vec<(String, String)>,
@@ -38,25 +38,25 @@ pub struct Answer {
 }
 
 /// Sends a POST request over cleartext HTTP/2 with exactly the given headers and body.
-pub async fn post(address: &str, path: &str, headers: &[(&str, &str)], body: Bytes) -> Result<Answer, String> {
-    let talk = async {
+pub async fn post(address: &str, path: &str, headers: &[(&str, &str)], body: Bytes) -> Result<H2Response, String> {
+    let call = async {
         let tcp = tokio::net::TcpStream::connect(address).await.map_err(|error| error.to_string())?;
         let (client, connection) = h2::client::handshake(tcp).await.map_err(|error| error.to_string())?;
         let driver = tokio::spawn(connection);
-        let answer = talk(client, address, path, headers, body).await.map_err(|error| error.to_string());
+        let response = round_trip(client, address, path, headers, body).await.map_err(|error| error.to_string());
         driver.abort();
-        answer
+        response
     };
-    tokio::time::timeout(crate::wire::PATIENCE, talk).await.unwrap_or_else(|_| Err("timed out waiting for a response".to_owned()))
+    tokio::time::timeout(crate::wire::RPC_TIMEOUT, call).await.unwrap_or_else(|_| Err("timed out waiting for a response".to_owned()))
 }
 
-async fn talk(
+async fn round_trip(
     client: h2::client::SendRequest<Bytes>,
     address: &str,
     path: &str,
     headers: &[(&str, &str)],
     body: Bytes,
-) -> Result<Answer, h2::Error> {
+) -> Result<H2Response, h2::Error> {
     let mut client = client.ready().await?;
     let mut request = http::Request::post(format!("http://{address}{path}"));
     for (name, value) in headers {
@@ -66,21 +66,21 @@ async fn talk(
     let (response, mut stream) = client.send_request(request, false)?;
     stream.send_data(body, true)?;
     let (head, mut body) = response.await?.into_parts();
-    let mut answer = Answer { status: head.status.as_u16(), ..Answer::default() };
-    answer.keep(&head.headers);
+    let mut summary = H2Response { status: head.status.as_u16(), ..H2Response::default() };
+    summary.record_fields(&head.headers);
     while let Some(chunk) = body.data().await {
         let chunk = chunk?;
-        answer.body = answer.body.or_else(|| chunk.first().copied());
+        summary.body = summary.body.or_else(|| chunk.first().copied());
         body.flow_control().release_capacity(chunk.len())?;
     }
     if let Some(trailers) = body.trailers().await? {
-        answer.keep(&trailers);
+        summary.record_fields(&trailers);
     }
-    Ok(answer)
+    Ok(summary)
 }
 
-impl Answer {
-    fn keep(&mut self, headers: &http::HeaderMap) {
+impl H2Response {
+    fn record_fields(&mut self, headers: &http::HeaderMap) {
         for name in ["content-type", "grpc-status", "grpc-message", "grpc-encoding"] {
             // Skip empty values, because grpc-go sends an empty `grpc-message` where other servers omit it.
             if let Some(value) = headers.get(name).filter(|v| !v.is_empty()) {

@@ -24,7 +24,7 @@ macro_rules! skipped {
     }};
 }
 
-pub mod ask;
+pub mod request;
 pub mod certs;
 pub mod cluster;
 pub mod forwarder;
@@ -34,8 +34,8 @@ pub mod http;
 pub mod linear;
 pub mod mount;
 pub mod net;
-pub mod pace;
-pub mod places;
+pub mod latency;
+pub mod paths;
 pub mod process;
 pub mod program;
 pub mod record;

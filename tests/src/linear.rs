@@ -56,13 +56,13 @@ pub enum Outcome {
 pub struct Operation {
     pub key: String,
     pub call: Call,
-    pub from: u64,
-    pub till: u64,
+    pub start: u64,
+    pub end: u64,
     pub outcome: Outcome,
 }
 
 impl Operation {
-    fn writes(&self) -> Option<u64> {
+    fn written_value(&self) -> Option<u64> {
         match self.call {
             Call::Get => None,
             Call::Put(value) | Call::Swap { new: value, .. } => Some(value),
@@ -72,7 +72,7 @@ impl Operation {
 
 /// Operation counts of a history that passed the linearizability check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Judged {
+pub struct CheckStats {
     pub operations: usize,
     /// Number of acknowledged writes.
     pub written: usize,
@@ -86,13 +86,13 @@ pub struct Judged {
 ///
 /// # Errors
 /// Returns a description of the first violation found.
-pub fn check(history: &[Operation]) -> Result<Judged, String> {
+pub fn check(history: &[Operation]) -> Result<CheckStats, String> {
     check_order(history)?;
     let mut keys: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
     for operation in history {
         keys.entry(&operation.key).or_default().push(operation);
     }
-    let mut judged = Judged { operations: history.len(), ..Judged::default() };
+    let mut stats = CheckStats { operations: history.len(), ..CheckStats::default() };
     let mut writers = BTreeMap::new();
     for (key, operations) in keys {
         let register = Register::new(&operations).map_err(|e| format!("key {key}: {e}"))?;
@@ -101,12 +101,12 @@ pub fn check(history: &[Operation]) -> Result<Judged, String> {
                 return Err(format!("key {key}: revision {revision} is shared by values {value} and {other}"));
             }
         }
-        judged.unknown_seen += register.unknown_seen;
+        stats.unknown_seen += register.unknown_seen;
         search(&register.steps).map_err(|e| format!("key {key}: {e}"))?;
     }
-    judged.written = history.iter().filter(|o| matches!(o.outcome, Outcome::Written { .. })).count();
-    judged.unknown = history.iter().filter(|o| o.outcome == Outcome::Unknown).count();
-    Ok(judged)
+    stats.written = history.iter().filter(|o| matches!(o.outcome, Outcome::Written { .. })).count();
+    stats.unknown = history.iter().filter(|o| o.outcome == Outcome::Unknown).count();
+    Ok(stats)
 }
 
 /// Compares the acknowledged writes with all events in the store, given as `(revision, key, value)`.
@@ -114,11 +114,11 @@ pub fn check(history: &[Operation]) -> Result<Judged, String> {
 /// # Errors
 /// Fails if an acknowledged write is missing, or if an event was never requested or occurs twice.
 pub fn check_log(history: &[Operation], events: &[(i64, String, u64)]) -> Result<(), String> {
-    let asked: BTreeSet<(&str, u64)> =
-        history.iter().filter_map(|o| o.writes().map(|value| (o.key.as_str(), value))).collect();
+    let requested: BTreeSet<(&str, u64)> =
+        history.iter().filter_map(|o| o.written_value().map(|value| (o.key.as_str(), value))).collect();
     let mut happened = BTreeMap::new();
     for (revision, key, value) in events {
-        if !asked.contains(&(key.as_str(), *value)) {
+        if !requested.contains(&(key.as_str(), *value)) {
             return Err(format!("write {key} = {value} at revision {revision} was never requested"));
         }
         if let Some(before) = happened.insert((key.as_str(), *value), *revision) {
@@ -126,7 +126,7 @@ pub fn check_log(history: &[Operation], events: &[(i64, String, u64)]) -> Result
         }
     }
     for operation in history {
-        let (Outcome::Written { revision }, Some(value)) = (operation.outcome, operation.writes()) else { continue };
+        let (Outcome::Written { revision }, Some(value)) = (operation.outcome, operation.written_value()) else { continue };
         let found = happened.get(&(operation.key.as_str(), value));
         if found != Some(&revision) {
             return Err(format!("acknowledged write was lost (revision in the store: {found:?}): {operation:?}"));
@@ -137,17 +137,17 @@ pub fn check_log(history: &[Operation], events: &[(i64, String, u64)]) -> Result
 
 /// Checks that revisions respect real-time order across all keys.
 fn check_order(history: &[Operation]) -> Result<(), String> {
-    let answered = || history.iter().filter(|o| o.outcome != Outcome::Unknown);
-    let mut starts: Vec<_> = answered().collect();
-    starts.sort_by_key(|o| o.from);
-    let mut ends: Vec<_> = answered().collect();
-    ends.sort_by_key(|o| o.till);
+    let completed = || history.iter().filter(|o| o.outcome != Outcome::Unknown);
+    let mut starts: Vec<_> = completed().collect();
+    starts.sort_by_key(|o| o.start);
+    let mut ends: Vec<_> = completed().collect();
+    ends.sort_by_key(|o| o.end);
     let mut ends = ends.into_iter().peekable();
     // The operation with the highest revision among those that returned before the current one started.
     let mut newest: Option<(i64, &Operation)> = None;
     for operation in starts {
-        while let Some(ended) = ends.next_if(|e| e.till < operation.from) {
-            let revision = least(ended);
+        while let Some(ended) = ends.next_if(|e| e.end < operation.start) {
+            let revision = observed_revision(ended);
             if newest.is_none_or(|(n, _)| n < revision) {
                 newest = Some((revision, ended));
             }
@@ -155,7 +155,7 @@ fn check_order(history: &[Operation]) -> Result<(), String> {
         let Some((revision, before)) = newest else { continue };
         let behind = match operation.outcome {
             Outcome::Written { revision: own } => own <= revision,
-            _ => least(operation) < revision,
+            _ => observed_revision(operation) < revision,
         };
         if behind {
             return Err(format!("revision went backward: {operation:?} started after {before:?} returned"));
@@ -165,7 +165,7 @@ fn check_order(history: &[Operation]) -> Result<(), String> {
 }
 
 /// Returns the revision that the store must have reached when `operation` returned.
-fn least(operation: &Operation) -> i64 {
+fn observed_revision(operation: &Operation) -> i64 {
     match operation.outcome {
         Outcome::Unknown => 0,
         Outcome::Written { revision } => revision,
@@ -186,8 +186,8 @@ enum Effect {
 #[derive(Clone, Copy, Debug)]
 struct Step<'a> {
     effect: Effect,
-    till: u64,
-    of: &'a Operation,
+    end: u64,
+    operation: &'a Operation,
 }
 
 /// The history of a single key.
@@ -208,39 +208,39 @@ impl<'a> Register<'a> {
             seen: BTreeMap::new(),
             unknown_seen: 0,
         };
-        let (answered, mut open): (Vec<_>, Vec<_>) =
+        let (completed, mut pending): (Vec<_>, Vec<_>) =
             operations.iter().copied().partition(|o| o.outcome != Outcome::Unknown);
-        for operation in answered {
-            register.take(operation, operation.till)?;
+        for operation in completed {
+            register.add_step(operation, operation.end)?;
         }
         // Repeat, because an observed compare-and-swap proves that the write of its expected value also took effect.
-        while let Some((at, till)) = register.first_seen(&open) {
-            register.take(open.swap_remove(at), till)?;
+        while let Some((at, end)) = register.first_seen(&pending) {
+            register.add_step(pending.swap_remove(at), end)?;
             register.unknown_seen += 1;
         }
-        register.all_were_asked(operations)?;
+        register.check_reads_were_written(operations)?;
         Ok(register)
     }
 
-    fn take(&mut self, of: &'a Operation, till: u64) -> Result<(), String> {
-        let effect = match (of.call, of.outcome) {
+    fn add_step(&mut self, operation: &'a Operation, end: u64) -> Result<(), String> {
+        let effect = match (operation.call, operation.outcome) {
             (Call::Get | Call::Swap { .. }, Outcome::Read { found, .. }) => Effect::Read(found.map(|c| c.value)),
             (Call::Put(value), Outcome::Written { .. } | Outcome::Unknown) => Effect::Write(value),
             (Call::Swap { expected, new }, Outcome::Written { .. } | Outcome::Unknown) => {
-                Effect::Swap(self.value_of(expected).ok_or_else(|| format!("swap expects a revision that no response reported: {of:?}"))?, new)
+                Effect::Swap(self.value_of(expected).ok_or_else(|| format!("swap expects a revision that no response reported: {operation:?}"))?, new)
             }
-            _ => return Err(format!("outcome is impossible for this request type: {of:?}")),
+            _ => return Err(format!("outcome is impossible for this request type: {operation:?}")),
         };
-        if let (Call::Swap { expected, .. }, Effect::Read(found)) = (of.call, effect)
+        if let (Call::Swap { expected, .. }, Effect::Read(found)) = (operation.call, effect)
             && self.value_of(expected) == Some(found)
         {
-            return Err(format!("swap failed although its comparison matched: {of:?}"));
+            return Err(format!("swap failed although its comparison matched: {operation:?}"));
         }
         if let Effect::Read(Some(found)) | Effect::Swap(Some(found), _) = effect {
-            let first = self.seen.entry(found).or_insert(till);
-            *first = till.min(*first);
+            let first = self.seen.entry(found).or_insert(end);
+            *first = end.min(*first);
         }
-        self.steps.push(Step { effect, till, of });
+        self.steps.push(Step { effect, end, operation });
         Ok(())
     }
 
@@ -255,17 +255,17 @@ impl<'a> Register<'a> {
     }
 
     /// Finds a write in `pending` whose value was observed. Returns its index and the time at which the first observer returned.
-    fn first_seen(&self, open: &[&Operation]) -> Option<(usize, u64)> {
-        open.iter().enumerate().find_map(|(at, o)| Some((at, *self.seen.get(&o.writes()?)?)))
+    fn first_seen(&self, pending: &[&Operation]) -> Option<(usize, u64)> {
+        pending.iter().enumerate().find_map(|(at, o)| Some((at, *self.seen.get(&o.written_value()?)?)))
     }
 
-    fn all_were_asked(&self, operations: &[&Operation]) -> Result<(), String> {
-        let asked: BTreeSet<u64> = operations.iter().filter_map(|o| o.writes()).collect();
-        let odd = self.steps.iter().find(|step| match step.effect {
-            Effect::Read(Some(found)) | Effect::Swap(Some(found), _) => !asked.contains(&found),
+    fn check_reads_were_written(&self, operations: &[&Operation]) -> Result<(), String> {
+        let requested: BTreeSet<u64> = operations.iter().filter_map(|o| o.written_value()).collect();
+        let invalid = self.steps.iter().find(|step| match step.effect {
+            Effect::Read(Some(found)) | Effect::Swap(Some(found), _) => !requested.contains(&found),
             _ => false,
         });
-        odd.map_or(Ok(()), |step| Err(format!("operation observed a value that was never written: {:?}", step.of)))
+        invalid.map_or(Ok(()), |step| Err(format!("operation observed a value that was never written: {:?}", step.operation)))
     }
 }
 
@@ -274,10 +274,10 @@ fn known_revisions(operations: &[&Operation]) -> Result<BTreeMap<u64, i64>, Stri
     let mut revisions = BTreeMap::new();
     let (mut writers, mut values) = (BTreeSet::new(), BTreeMap::new());
     for operation in operations {
-        if operation.writes().is_some_and(|value| !writers.insert(value)) {
+        if operation.written_value().is_some_and(|value| !writers.insert(value)) {
             return Err(format!("bug in the test: two writes use the same value: {operation:?}"));
         }
-        let (value, revision) = match (operation.outcome, operation.writes()) {
+        let (value, revision) = match (operation.outcome, operation.written_value()) {
             (Outcome::Written { revision }, Some(value)) => (value, revision),
             (Outcome::Read { found: Some(content), .. }, _) => (content.value, content.revision),
             _ => continue,
@@ -300,33 +300,33 @@ fn search(steps: &[Step]) -> Result<(), String> {
     // At equal timestamps, invocations sort before returns, so the operations count as concurrent.
     let mut events: Vec<(u64, bool, usize)> = Vec::with_capacity(2 * steps.len());
     for (n, step) in steps.iter().enumerate() {
-        if step.till < step.of.from {
-            return Err(format!("write was observed before it was sent: {:?}", step.of));
+        if step.end < step.operation.start {
+            return Err(format!("write was observed before it was sent: {:?}", step.operation));
         }
-        events.extend([(step.of.from, false, n), (step.till, true, n)]);
+        events.extend([(step.operation.start, false, n), (step.end, true, n)]);
     }
     events.sort_unstable();
-    let mut open = BTreeSet::new();
+    let mut pending = BTreeSet::new();
     let mut reached: BTreeSet<Configuration> = [(None, BTreeSet::new())].into();
     for (_, returns, n) in events {
         if !returns {
-            open.insert(n);
+            pending.insert(n);
             continue;
         }
-        let next = returned(steps, &open, &reached, n);
+        let next = linearize_step(steps, &pending, &reached, n);
         if next.is_empty() {
-            return Err(explain(steps, &open, &reached, n));
+            return Err(explain(steps, &pending, &reached, n));
         }
         reached = next;
-        open.remove(&n);
+        pending.remove(&n);
     }
     Ok(())
 }
 
 /// Returns all search states reachable from `reached` in which operation `n` has taken effect.
-fn returned(
+fn linearize_step(
     steps: &[Step],
-    open: &BTreeSet<usize>,
+    pending: &BTreeSet<usize>,
     reached: &BTreeSet<Configuration>,
     n: usize,
 ) -> BTreeSet<Configuration> {
@@ -338,8 +338,8 @@ fn returned(
             next.insert((content, done));
             continue;
         }
-        for step in open.difference(&done) {
-            let Some(content) = after(content, steps[*step].effect) else { continue };
+        for step in pending.difference(&done) {
+            let Some(content) = apply_effect(content, steps[*step].effect) else { continue };
             let mut done = done.clone();
             done.insert(*step);
             if visited.insert((content, done.clone())) {
@@ -351,20 +351,20 @@ fn returned(
 }
 
 /// Returns the register value after `effect`, or `None` if the effect is impossible with the current value.
-fn after(content: Option<u64>, effect: Effect) -> Option<Option<u64>> {
+fn apply_effect(content: Option<u64>, effect: Effect) -> Option<Option<u64>> {
     match effect {
         Effect::Read(found) => (found == content).then_some(content),
         Effect::Write(value) => Some(Some(value)),
-        Effect::Swap(from, to) => (from == content).then_some(Some(to)),
+        Effect::Swap(old, new) => (old == content).then_some(Some(new)),
     }
 }
 
-fn explain(steps: &[Step], open: &BTreeSet<usize>, reached: &BTreeSet<Configuration>, n: usize) -> String {
+fn explain(steps: &[Step], pending: &BTreeSet<usize>, reached: &BTreeSet<Configuration>, n: usize) -> String {
     let contents: BTreeSet<_> = reached.iter().map(|(content, _)| *content).collect();
-    let others: Vec<_> = open.iter().filter(|o| **o != n).map(|o| steps[*o].of).collect();
+    let others: Vec<_> = pending.iter().filter(|o| **o != n).map(|o| steps[*o].operation).collect();
     let line = |d: &dyn Debug| format!("\n  {d:?}");
     let others: String = others.iter().map(|o| line(o)).collect();
-    format!("no linearization explains {:?}\npossible values of the key: {contents:?}; operations in flight: {others}", steps[n].of)
+    format!("no linearization explains {:?}\npossible values of the key: {contents:?}; operations in flight: {others}", steps[n].operation)
 }
 
 #[cfg(test)]

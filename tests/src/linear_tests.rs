@@ -3,17 +3,17 @@
 use super::*;
 use crate::rng::Rng;
 
-fn operation(call: Call, from: u64, till: u64, outcome: Outcome) -> Operation {
-    Operation { key: "k".to_owned(), call, from, till, outcome }
+fn operation(call: Call, start: u64, end: u64, outcome: Outcome) -> Operation {
+    Operation { key: "k".to_owned(), call, start, end, outcome }
 }
 
 /// Returns an acknowledged put whose revision is ten times `value`, for readability.
-fn put(value: u64, from: u64, till: u64) -> Operation {
-    operation(Call::Put(value), from, till, Outcome::Written { revision: revision(value) })
+fn put(value: u64, start: u64, end: u64) -> Operation {
+    operation(Call::Put(value), start, end, Outcome::Written { revision: revision(value) })
 }
 
-fn lost_put(value: u64, from: u64) -> Operation {
-    operation(Call::Put(value), from, from + 1, Outcome::Unknown)
+fn unknown_put(value: u64, start: u64) -> Operation {
+    operation(Call::Put(value), start, start + 1, Outcome::Unknown)
 }
 
 fn revision(value: u64) -> i64 {
@@ -21,66 +21,66 @@ fn revision(value: u64) -> i64 {
 }
 
 /// Returns a get that observed `value` (0 for a missing key). The store revision equals the value's revision.
-fn get(value: u64, from: u64, till: u64) -> Operation {
+fn get(value: u64, start: u64, end: u64) -> Operation {
     let found = (value != 0).then(|| Content { value, revision: revision(value) });
-    operation(Call::Get, from, till, Outcome::Read { found, revision: revision(value) })
+    operation(Call::Get, start, end, Outcome::Read { found, revision: revision(value) })
 }
 
 /// Returns a successful compare-and-swap from value `old` to `new`.
-fn swap(old: u64, new: u64, from: u64, till: u64) -> Operation {
+fn swap(old: u64, new: u64, start: u64, end: u64) -> Operation {
     let expected = Expected::Value((old != 0).then_some(old));
-    operation(Call::Swap { expected, new }, from, till, Outcome::Written { revision: revision(new) })
+    operation(Call::Swap { expected, new }, start, end, Outcome::Written { revision: revision(new) })
 }
 
-fn swap_at(old: i64, new: u64, from: u64, outcome: Outcome) -> Operation {
-    operation(Call::Swap { expected: Expected::Revision(old), new }, from, from + 1, outcome)
+fn swap_at(old: i64, new: u64, start: u64, outcome: Outcome) -> Operation {
+    operation(Call::Swap { expected: Expected::Revision(old), new }, start, start + 1, outcome)
 }
 
 /// Runs only the linearization search, without the revision order check.
-fn ordered(history: &[Operation]) -> Result<(), String> {
+fn linearize(history: &[Operation]) -> Result<(), String> {
     let all: Vec<&Operation> = history.iter().collect();
     search(&Register::new(&all)?.steps)
 }
 
-fn passes(history: &[Operation]) -> Judged {
+fn assert_accepted(history: &[Operation]) -> CheckStats {
     check(history).unwrap_or_else(|e| panic!("valid history was rejected: {e}"))
 }
 
-fn refused(history: &[Operation], why: &str) {
+fn assert_rejected(history: &[Operation], expected_error: &str) {
     let error = check(history).expect_err("invalid history should be rejected");
-    assert!(error.contains(why), "expected {why:?} in error: {error}");
+    assert!(error.contains(expected_error), "expected {expected_error:?} in error: {error}");
 }
 
 #[test]
-fn one_after_another_passes() {
-    passes(&[get(0, 0, 1), put(1, 2, 3), get(1, 4, 5), swap(1, 2, 6, 7), get(2, 8, 9)]);
+fn accepts_sequential_history() {
+    assert_accepted(&[get(0, 0, 1), put(1, 2, 3), get(1, 4, 5), swap(1, 2, 6, 7), get(2, 8, 9)]);
 }
 
 #[test]
-fn what_overlaps_may_have_either_order() {
-    passes(&[put(1, 0, 10), put(2, 0, 10), get(2, 11, 12)]);
-    passes(&[put(1, 0, 1), put(2, 2, 10), get(1, 3, 4), get(2, 5, 6)]);
-    assert_eq!(ordered(&[put(1, 0, 10), put(2, 0, 10), get(1, 11, 12)]), Ok(()));
+fn accepts_concurrent_operations_in_either_order() {
+    assert_accepted(&[put(1, 0, 10), put(2, 0, 10), get(2, 11, 12)]);
+    assert_accepted(&[put(1, 0, 1), put(2, 2, 10), get(1, 3, 4), get(2, 5, 6)]);
+    assert_eq!(linearize(&[put(1, 0, 10), put(2, 0, 10), get(1, 11, 12)]), Ok(()));
 }
 
 #[test]
-fn a_stale_read_is_refused() {
+fn rejects_stale_read() {
     let history = [put(1, 0, 1), put(2, 2, 3), get(1, 4, 5)];
-    refused(&history, "revision went backward");
-    assert!(ordered(&history).is_err());
+    assert_rejected(&history, "revision went backward");
+    assert!(linearize(&history).is_err());
 }
 
 #[test]
-fn two_reads_see_one_order() {
+fn rejects_old_value_read_after_new_value() {
     let history = [put(1, 0, 1), put(2, 2, 20), get(2, 3, 4), get(1, 5, 6)];
-    assert!(ordered(&history).expect_err("reading the old value after the new one should be rejected").contains("no linearization explains"));
+    assert!(linearize(&history).expect_err("reading the old value after the new one should be rejected").contains("no linearization explains"));
 }
 
 #[test]
-fn a_lost_write_is_refused() {
-    assert!(ordered(&[put(1, 0, 1), get(0, 2, 3)]).is_err());
+fn rejects_lost_write() {
+    assert!(linearize(&[put(1, 0, 1), get(0, 2, 3)]).is_err());
     let events = [(10, "k".to_owned(), 1)];
-    assert_eq!(check_log(&[put(1, 0, 1), lost_put(2, 3)], &events), Ok(()));
+    assert_eq!(check_log(&[put(1, 0, 1), unknown_put(2, 3)], &events), Ok(()));
     assert!(check_log(&[put(1, 0, 1), put(2, 2, 3)], &events).is_err_and(|e| e.contains("lost")));
     assert!(check_log(&[put(2, 2, 3)], &events).is_err_and(|e| e.contains("never requested")));
     let twice = [(10, "k".to_owned(), 1), (20, "k".to_owned(), 1)];
@@ -88,71 +88,71 @@ fn a_lost_write_is_refused() {
 }
 
 #[test]
-fn a_write_without_an_answer_may_have_happened_late_or_never() {
-    let judged = passes(&[put(1, 0, 1), lost_put(2, 2), get(1, 10, 11), get(2, 12, 13), lost_put(3, 14)]);
-    assert_eq!(judged, Judged { operations: 5, written: 1, unknown: 2, unknown_seen: 1 });
+fn unknown_write_may_apply_late_or_never() {
+    let stats = assert_accepted(&[put(1, 0, 1), unknown_put(2, 2), get(1, 10, 11), get(2, 12, 13), unknown_put(3, 14)]);
+    assert_eq!(stats, CheckStats { operations: 5, written: 1, unknown: 2, unknown_seen: 1 });
 }
 
 #[test]
-fn a_write_without_an_answer_happens_once() {
-    let history = [put(1, 0, 1), lost_put(2, 2), get(2, 10, 11), put(3, 12, 13), get(2, 14, 15)];
-    assert!(ordered(&history).is_err());
+fn unknown_write_applies_at_most_once() {
+    let history = [put(1, 0, 1), unknown_put(2, 2), get(2, 10, 11), put(3, 12, 13), get(2, 14, 15)];
+    assert!(linearize(&history).is_err());
 }
 
 #[test]
-fn nothing_is_seen_before_it_is_asked_for() {
-    refused(&[get(2, 0, 1), lost_put(2, 2)], "before it was sent");
-    assert!(ordered(&[get(2, 0, 1), put(2, 2, 3)]).is_err());
+fn rejects_value_observed_before_write_was_sent() {
+    assert_rejected(&[get(2, 0, 1), unknown_put(2, 2)], "before it was sent");
+    assert!(linearize(&[get(2, 0, 1), put(2, 2, 3)]).is_err());
 }
 
 #[test]
-fn what_nobody_wrote_is_refused() {
-    refused(&[put(1, 0, 1), get(2, 2, 3)], "never written");
+fn rejects_value_that_was_never_written() {
+    assert_rejected(&[put(1, 0, 1), get(2, 2, 3)], "never written");
 }
 
 #[test]
-fn one_of_two_swaps_from_the_same_content_holds() {
+fn only_one_of_two_conflicting_swaps_succeeds() {
     let both = [put(1, 0, 1), swap(1, 2, 2, 5), swap(1, 3, 2, 5)];
-    refused(&both, "no linearization explains");
+    assert_rejected(&both, "no linearization explains");
     let by_revision =
         |second| [put(1, 0, 1), swap_at(10, 2, 2, Outcome::Written { revision: 20 }), swap_at(10, 3, 2, second)];
-    refused(&by_revision(Outcome::Written { revision: 30 }), "no linearization explains");
+    assert_rejected(&by_revision(Outcome::Written { revision: 30 }), "no linearization explains");
     let found = Some(Content { value: 2, revision: 20 });
-    passes(&by_revision(Outcome::Read { found, revision: 20 }));
+    assert_accepted(&by_revision(Outcome::Read { found, revision: 20 }));
     let found = Some(Content { value: 1, revision: 10 });
-    refused(&by_revision(Outcome::Read { found, revision: 10 }), "comparison matched");
+    assert_rejected(&by_revision(Outcome::Read { found, revision: 10 }), "comparison matched");
 }
 
 #[test]
-fn a_swap_that_was_seen_has_seen_what_it_expected() {
+fn observed_swap_implies_expected_value_was_written() {
     // The put of value 1 is neither acknowledged nor read, but the swap from 1 to 2 proves that it was applied.
-    let mut unanswered = swap(1, 2, 4, 5);
-    unanswered.outcome = Outcome::Unknown;
-    let judged = passes(&[lost_put(1, 0), unanswered.clone(), get(2, 8, 9)]);
-    assert_eq!(judged.unknown_seen, 2);
-    refused(&[unanswered, get(2, 8, 9), lost_put(1, 20)], "before it was sent");
+    let mut unknown_swap = swap(1, 2, 4, 5);
+    unknown_swap.outcome = Outcome::Unknown;
+    let stats = assert_accepted(&[unknown_put(1, 0), unknown_swap.clone(), get(2, 8, 9)]);
+    assert_eq!(stats.unknown_seen, 2);
+    assert_rejected(&[unknown_swap, get(2, 8, 9), unknown_put(1, 20)], "before it was sent");
 }
 
 #[test]
-fn revisions_tell_of_writes_applied_twice_and_of_shared_ones() {
+fn rejects_duplicate_writes_and_shared_revisions() {
     let again = Some(Content { value: 1, revision: 30 });
-    refused(
+    assert_rejected(
         &[put(1, 0, 1), operation(Call::Get, 2, 3, Outcome::Read { found: again, revision: 30 })],
         "also has revision 10",
     );
-    let mut elsewhere = put(2, 0, 9);
-    elsewhere.key = "other".to_owned();
-    elsewhere.outcome = Outcome::Written { revision: 10 };
-    refused(&[put(1, 0, 9), elsewhere], "revision 10 is shared by values");
+    let mut other_key_put = put(2, 0, 9);
+    other_key_put.key = "other".to_owned();
+    other_key_put.outcome = Outcome::Written { revision: 10 };
+    assert_rejected(&[put(1, 0, 9), other_key_put], "revision 10 is shared by values");
 }
 
 #[test]
-fn revisions_follow_time_over_all_keys() {
-    let mut elsewhere = put(1, 4, 5);
-    elsewhere.key = "other".to_owned();
-    refused(&[put(2, 0, 1), elsewhere.clone()], "revision went backward");
-    elsewhere.from = 1;
-    passes(&[put(2, 0, 1), elsewhere]);
+fn revisions_respect_real_time_order_across_keys() {
+    let mut other_key_put = put(1, 4, 5);
+    other_key_put.key = "other".to_owned();
+    assert_rejected(&[put(2, 0, 1), other_key_put.clone()], "revision went backward");
+    other_key_put.start = 1;
+    assert_accepted(&[put(2, 0, 1), other_key_put]);
 }
 
 /// Returns whether a linearization exists, by trying every permutation of the operations.
@@ -163,7 +163,7 @@ fn exists_order(history: &[Operation], taken: &mut Vec<usize>, content: Option<u
     (0..history.len()).any(|n| {
         // An operation can be next only if no remaining operation returned before it started.
         let left = |m: usize| m != n && !taken.contains(&m);
-        let early = (0..history.len()).any(|m| left(m) && history[m].till < history[n].from);
+        let early = (0..history.len()).any(|m| left(m) && history[m].end < history[n].start);
         if taken.contains(&n) || early {
             return false;
         }
@@ -173,7 +173,7 @@ fn exists_order(history: &[Operation], taken: &mut Vec<usize>, content: Option<u
             (_, Outcome::Read { found, .. }) => Effect::Read(found.map(|c| c.value)),
             other => panic!("the generator never produces this operation: {other:?}"),
         };
-        after(content, effect).is_some_and(|content| {
+        apply_effect(content, effect).is_some_and(|content| {
             taken.push(n);
             let found = exists_order(history, taken, content);
             taken.pop();
@@ -184,16 +184,16 @@ fn exists_order(history: &[Operation], taken: &mut Vec<usize>, content: Option<u
 
 fn small_history(rng: &mut Rng) -> Vec<Operation> {
     let count = 2 + rng.below(5);
-    let one = |rng: &mut Rng, value| {
-        let from = rng.below(12);
-        let till = from + rng.below(6);
+    let random_operation = |rng: &mut Rng, value| {
+        let start = rng.below(12);
+        let end = start + rng.below(6);
         match rng.below(3) {
-            0 => put(value, from, till),
-            1 => swap(rng.below(count), value, from, till),
-            _ => get(rng.below(count + 1), from, till),
+            0 => put(value, start, end),
+            1 => swap(rng.below(count), value, start, end),
+            _ => get(rng.below(count + 1), start, end),
         }
     };
-    let history: Vec<Operation> = (1..=count).map(|value| one(rng, value)).collect();
+    let history: Vec<Operation> = (1..=count).map(|value| random_operation(rng, value)).collect();
     history
         .into_iter()
         .filter(|o| !matches!(o.call, Call::Swap { expected, new } if expected == Expected::Value(Some(new))))
@@ -201,13 +201,13 @@ fn small_history(rng: &mut Rng) -> Vec<Operation> {
 }
 
 #[test]
-fn small_histories_are_judged_as_a_search_of_all_orders_judges_them() {
+fn checker_matches_brute_force_on_small_histories() {
     let mut rng = Rng::new(7);
     let mut counts = [0, 0];
     for round in 0..20_000 {
         let history = small_history(&mut rng);
         let expected = exists_order(&history, &mut Vec::new(), None);
-        let found = ordered(&history);
+        let found = linearize(&history);
         assert_eq!(found.is_ok(), expected, "round {round}: {history:#?}\n{found:?}");
         counts[usize::from(expected)] += 1;
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Size of each write when filling a disk, in bytes.
-const PIECE: usize = 64 << 10;
+const CHUNK_SIZE: usize = 64 << 10;
 
 /// A mounted tmpfs that is unmounted on drop.
 #[derive(Debug)]
@@ -30,10 +30,10 @@ impl SmallDisk {
         let size = format!("size={bytes}");
         let mut command = Command::new("mount");
         command.args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(path);
-        let done = command.output().map_err(|e| format!("mount: {e}"))?;
-        match done.status.success() {
+        let output = command.output().map_err(|e| format!("mount: {e}"))?;
+        match output.status.success() {
             true => Ok(SmallDisk { path: path.to_owned() }),
-            false => Err(text(&done.stderr).trim().to_owned()),
+            false => Err(text(&output.stderr).trim().to_owned()),
         }
     }
 
@@ -44,9 +44,9 @@ impl SmallDisk {
     /// Uses up all free space by writing a ballast file.
     pub fn fill(&self) {
         let mut ballast = File::create(self.ballast()).expect("failed to create the ballast file");
-        let piece = vec![7; PIECE];
+        let chunk = vec![7; CHUNK_SIZE];
         loop {
-            match ballast.write_all(&piece) {
+            match ballast.write_all(&chunk) {
                 Ok(()) => {}
                 Err(e) if e.kind() == ErrorKind::StorageFull => return,
                 Err(e) => panic!("{}: {e}", self.path.display()),

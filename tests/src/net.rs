@@ -18,39 +18,39 @@ static NEXT: AtomicU64 = AtomicU64::new(0);
 /// A set of network namespaces. Clients run in the first one.
 #[derive(Debug)]
 pub struct Net {
-    spaces: Vec<String>,
+    namespaces: Vec<String>,
     /// Whether this system supports limiting link bandwidth with `tc`.
-    pub slows: bool,
+    pub supports_slow_links: bool,
 }
 
 /// `tc` arguments for a slow link: its rate, and how long packets may queue before they are dropped.
-const SLOW: [&str; 7] = ["tbf", "rate", "256kbit", "burst", "4kb", "latency", "1s"];
+const SLOW_LINK_QDISC: [&str; 7] = ["tbf", "rate", "256kbit", "burst", "4kb", "latency", "1s"];
 
 impl Net {
     /// Creates a router namespace and one namespace per member. If that is not possible, reports the test as skipped and returns `None`.
     pub fn routed(members: usize) -> Option<Net> {
-        told(Net::try_routed(members))
+        ok_or_skip(Net::try_routed(members))
     }
 
     /// Creates one namespace that has all of `addresses`. If that is not possible, reports the test as skipped and returns `None`.
-    pub fn of_addresses(addresses: &[&str]) -> Option<Net> {
-        told(Net::try_addresses(addresses))
+    pub fn with_addresses(addresses: &[&str]) -> Option<Net> {
+        ok_or_skip(Net::try_addresses(addresses))
     }
 
     fn try_routed(members: usize) -> Result<Net, String> {
         let mut net = Net::empty()?;
         ip(&["netns", "exec", net.router(), "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"])?;
         for n in 0..members {
-            let space = net.add_space()?;
+            let namespace = net.add_namespace()?;
             let (link, router) = (format!("m{n}"), net.router());
-            ip(&["link", "add", &link, "netns", router, "type", "veth", "peer", "name", "eth0", "netns", &space])?;
+            ip(&["link", "add", &link, "netns", router, "type", "veth", "peer", "name", "eth0", "netns", &namespace])?;
             let gateway = format!("10.77.{n}.1");
-            up(router, &link, &gateway)?;
-            up(&space, "eth0", &address(n))?;
-            ip(&["-n", &space, "route", "add", "default", "via", &gateway])?;
+            link_up(router, &link, &gateway)?;
+            link_up(&namespace, "eth0", &address(n))?;
+            ip(&["-n", &namespace, "route", "add", "default", "via", &gateway])?;
         }
         match net.shape(1, "eth0", true).and_then(|()| net.shape(1, "eth0", false)) {
-            Ok(()) => net.slows = true,
+            Ok(()) => net.supports_slow_links = true,
             Err(why) => crate::skipped!("cannot limit link bandwidth: {why}"),
         }
         Ok(net)
@@ -69,28 +69,28 @@ impl Net {
         if !rustix::process::geteuid().is_root() {
             return Err("network namespaces need root".to_owned());
         }
-        let mut net = Net { spaces: Vec::new(), slows: false };
-        net.add_space()?;
+        let mut net = Net { namespaces: Vec::new(), supports_slow_links: false };
+        net.add_namespace()?;
         Ok(net)
     }
 
-    fn add_space(&mut self) -> Result<String, String> {
+    fn add_namespace(&mut self) -> Result<String, String> {
         let name = format!("oxetcd-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         ip(&["netns", "add", &name])?;
-        self.spaces.push(name.clone());
+        self.namespaces.push(name.clone());
         ip(&["-n", &name, "link", "set", "lo", "up"])?;
         Ok(name)
     }
 
     fn router(&self) -> &str {
-        &self.spaces[0]
+        &self.namespaces[0]
     }
 
     /// Configures `launch` to run in the namespace of member `n`, on etcd's default ports.
-    pub fn place(&self, n: usize, mut launch: Launch) -> Launch {
+    pub fn configure_member(&self, n: usize, mut launch: Launch) -> Launch {
         launch.host = address(n);
         (launch.client_port, launch.peer_port) = (2379, 2380);
-        launch.wrapper = ["ip", "netns", "exec", &self.spaces[n + 1]].map(str::to_owned).to_vec();
+        launch.wrapper = ["ip", "netns", "exec", &self.namespaces[n + 1]].map(str::to_owned).to_vec();
         launch
     }
 
@@ -111,20 +111,20 @@ impl Net {
         both.unwrap_or_else(|e| panic!("failed to limit the bandwidth of member {n}: {e}"));
     }
 
-    fn shape(&self, space: usize, device: &str, slow: bool) -> Result<(), String> {
+    fn shape(&self, namespace: usize, device: &str, slow: bool) -> Result<(), String> {
         let verb = if slow { "add" } else { "del" };
-        let command = ["netns", "exec", &self.spaces[space], "tc", "qdisc", verb, "dev", device, "root"];
-        ip(&[&command[..], if slow { &SLOW } else { &[] }].concat())
+        let command = ["netns", "exec", &self.namespaces[namespace], "tc", "qdisc", verb, "dev", device, "root"];
+        ip(&[&command[..], if slow { &SLOW_LINK_QDISC } else { &[] }].concat())
     }
 
     /// Removes all partitions and bandwidth limits.
     pub fn heal(&self) {
-        let pairs = (1..self.spaces.len()).flat_map(|a| (1..self.spaces.len()).map(move |b| (a - 1, b - 1)));
+        let pairs = (1..self.namespaces.len()).flat_map(|a| (1..self.namespaces.len()).map(move |b| (a - 1, b - 1)));
         for (from, to) in pairs {
             // Ignore errors, because most pairs of members have no routing rule to delete.
             let _ = self.rule("del", from, to);
         }
-        for n in (0..self.spaces.len() - 1).filter(|_| self.slows) {
+        for n in (0..self.namespaces.len() - 1).filter(|_| self.supports_slow_links) {
             let _ = self.shape(n + 1, "eth0", false);
             let _ = self.shape(0, &format!("m{n}"), false);
         }
@@ -145,8 +145,8 @@ impl Net {
 
 impl Drop for Net {
     fn drop(&mut self) {
-        for space in &self.spaces {
-            let _ = ip(&["netns", "del", space]);
+        for namespace in &self.namespaces {
+            let _ = ip(&["netns", "del", namespace]);
         }
     }
 }
@@ -161,27 +161,27 @@ pub fn run<T: Send>(net: Option<&Net>, work: impl Future<Output = T> + Send) -> 
         runtime.expect("failed to build the Tokio runtime").block_on(work)
     };
     // Use a separate thread, so that the test thread stays in its original network namespace.
-    let done = std::thread::scope(|scope| scope.spawn(inside).join());
-    done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    let result = std::thread::scope(|scope| scope.spawn(inside).join());
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 fn address(n: usize) -> String {
     format!("10.77.{n}.2")
 }
 
-fn up(space: &str, link: &str, address: &str) -> Result<(), String> {
-    ip(&["-n", space, "addr", "add", &format!("{address}/24"), "dev", link])?;
-    ip(&["-n", space, "link", "set", link, "up"])
+fn link_up(namespace: &str, link: &str, address: &str) -> Result<(), String> {
+    ip(&["-n", namespace, "addr", "add", &format!("{address}/24"), "dev", link])?;
+    ip(&["-n", namespace, "link", "set", link, "up"])
 }
 
 fn ip(arguments: &[&str]) -> Result<(), String> {
-    let done = Command::new("ip").args(arguments).output().map_err(|e| format!("ip: {e}"))?;
-    match done.status.success() {
+    let result = Command::new("ip").args(arguments).output().map_err(|e| format!("ip: {e}"))?;
+    match result.status.success() {
         true => Ok(()),
-        false => Err(format!("ip {}: {}", arguments.join(" "), text(&done.stderr).trim())),
+        false => Err(format!("ip {}: {}", arguments.join(" "), text(&result.stderr).trim())),
     }
 }
 
-fn told(made: Result<Net, String>) -> Option<Net> {
-    made.inspect_err(|why| crate::skipped!("cannot create network namespaces: {why}")).ok()
+fn ok_or_skip(result: Result<Net, String>) -> Option<Net> {
+    result.inspect_err(|why| crate::skipped!("cannot create network namespaces: {why}")).ok()
 }

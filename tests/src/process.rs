@@ -2,7 +2,7 @@
 //!
 //! A server is ready once it logs `ready to serve client requests`. Two threads drain its stdout and stderr, so it never blocks on a full pipe. Dropping a [`Server`] kills its process.
 
-use crate::places::{Reference, our_etcd};
+use crate::paths::{Reference, oxetcd_binary};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read};
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 /// Maximum time to wait for a server to start or stop, or for a tool to exit.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const PROCESS_TIMEOUT: Duration = Duration::from_secs(120);
 /// Text that a server logs when it starts serving clients.
 const READY: &str = "ready to serve client requests";
 
@@ -99,11 +99,11 @@ impl Launch {
 
     /// Builds the command that starts the member, without running it.
     pub fn command(&self) -> Command {
-        let mut words = self.wrapper.iter().map(OsStr::new).chain([self.binary.as_os_str()]);
-        let mut command = Command::new(words.next().expect("argv always contains the binary"));
-        command.args(words).stdin(Stdio::null());
+        let mut argv = self.wrapper.iter().map(OsStr::new).chain([self.binary.as_os_str()]);
+        let mut command = Command::new(argv.next().expect("argv always contains the binary"));
+        command.args(argv).stdin(Stdio::null());
         if !self.bare {
-            command.args(self.addresses());
+            command.args(self.default_flags());
         }
         command.args(&self.flags);
         without_etcd_variables(&mut command);
@@ -111,7 +111,7 @@ impl Launch {
         command
     }
 
-    fn addresses(&self) -> Vec<String> {
+    fn default_flags(&self) -> Vec<String> {
         let initial_cluster = self.initial_cluster.then(|| format!("--initial-cluster=default={}", self.peer_url()));
         let addresses = [
             format!("--data-dir={}", self.data_dir.display()),
@@ -128,10 +128,10 @@ impl Launch {
         for _ in 0..5 {
             match self.try_start() {
                 Ok(server) => return server,
-                Err(Refusal { log, .. }) if log.contains("address already in use") => {
+                Err(StartFailure { log, .. }) if log.contains("address already in use") => {
                     (self.client_port, self.peer_port) = free_ports();
                 }
-                Err(refusal) => panic!("{} did not start: {refusal}", self.binary.display()),
+                Err(error) => panic!("{} did not start: {error}", self.binary.display()),
             }
         }
         panic!("no free ports for {}", self.binary.display())
@@ -152,29 +152,29 @@ impl Launch {
     }
 
     /// Starts the member and waits until it is ready. Returns an error if it exits or times out first.
-    pub fn try_start(&self) -> Result<Server, Refusal> {
+    pub fn try_start(&self) -> Result<Server, StartFailure> {
         let mut server = self.spawn();
-        if server.log.wait_for(READY, PATIENCE) {
+        if server.log.wait_for(READY, PROCESS_TIMEOUT) {
             return Ok(server);
         }
         let code = match server.child.try_wait() {
             Ok(Some(status)) => status.code(),
-            _ => server.wait(PATIENCE).and_then(|status| status.code()),
+            _ => server.wait(PROCESS_TIMEOUT).and_then(|status| status.code()),
         };
-        Err(Refusal { code, log: server.log.text() })
+        Err(StartFailure { code, log: server.log.text() })
     }
 }
 
 /// A server exited or timed out before it became ready.
 #[derive(Debug)]
-pub struct Refusal {
+pub struct StartFailure {
     /// The exit code, if the process exited on its own.
     pub code: Option<i32>,
     /// The process's combined stdout and stderr.
     pub log: String,
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for StartFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "exit code {:?}, log:\n{}", self.code, self.log)
     }
@@ -224,25 +224,25 @@ impl Server {
     }
 
     /// Waits until the log contains `text`. Returns `false` on timeout or if the server exits first.
-    pub fn wait_for_log(&self, text: &str, patience: Duration) -> bool {
-        self.log.wait_for(text, patience)
+    pub fn wait_for_log(&self, text: &str, timeout: Duration) -> bool {
+        self.log.wait_for(text, timeout)
     }
 
     /// Sends SIGTERM and waits for the server to exit. Like Go etcd, oxetcd terminates by that signal after a graceful shutdown.
     pub fn stop(mut self) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.wait(PATIENCE).unwrap_or_else(|| panic!("the server did not exit after SIGTERM; log:\n{}", self.log.text()))
+        self.wait(PROCESS_TIMEOUT).unwrap_or_else(|| panic!("the server did not exit after SIGTERM; log:\n{}", self.log.text()))
     }
 
     /// Waits for the server to exit on its own.
-    pub fn ended(&mut self) -> ExitStatus {
-        self.wait(PATIENCE).unwrap_or_else(|| panic!("the server did not exit; log:\n{}", self.log.text()))
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
+        self.wait(PROCESS_TIMEOUT).unwrap_or_else(|| panic!("the server did not exit; log:\n{}", self.log.text()))
     }
 
     /// Sends SIGKILL and waits for the server to exit.
     pub fn kill(mut self) {
         self.signal(Signal::KILL);
-        self.wait(PATIENCE).expect("the server did not exit after SIGKILL");
+        self.wait(PROCESS_TIMEOUT).expect("the server did not exit after SIGKILL");
     }
 
     /// Sends `signal` to the server process, not to its process group.
@@ -253,12 +253,12 @@ impl Server {
     /// Suspends the server until it receives [`Signal::CONT`], and waits for it to stop. Waiting is necessary because one thread handles SIGSTOP, and on a busy CPU the other threads keep running until that thread is scheduled.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
-        let ends = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        waitid(WaitId::Pid(Pid::from_child(&self.child)), ends).expect("waitid failed for the server process");
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(Pid::from_child(&self.child)), options).expect("waitid failed for the server process");
     }
 
-    fn wait(&mut self, patience: Duration) -> Option<ExitStatus> {
-        wait_for_exit(&mut self.child, patience)
+    fn wait(&mut self, timeout: Duration) -> Option<ExitStatus> {
+        wait_for_exit(&mut self.child, timeout)
     }
 }
 
@@ -296,7 +296,7 @@ impl Proxy {
             log.follow(child.stdout.take());
             log.follow(child.stderr.take());
             let proxy = Proxy { child, log, address };
-            if proxy.log.wait_for(ready, PATIENCE) {
+            if proxy.log.wait_for(ready, PROCESS_TIMEOUT) {
                 return proxy;
             }
             assert!(proxy.log().contains("address already in use"), "{kind} did not start:\n{}", proxy.log());
@@ -321,7 +321,7 @@ impl Proxy {
 
     /// Waits until the log contains `text`. Returns `false` on timeout or if the proxy exits first.
     pub fn wait_for_log(&self, text: &str) -> bool {
-        self.log.wait_for(text, PATIENCE)
+        self.log.wait_for(text, PROCESS_TIMEOUT)
     }
 
     /// Returns the proxy's process ID.
@@ -368,8 +368,8 @@ impl Log {
     }
 
     /// Waits for a line that contains `text`. Returns `false` on timeout or if the process exits first.
-    fn wait_for(&self, text: &str, patience: Duration) -> bool {
-        let end = Instant::now() + patience;
+    fn wait_for(&self, text: &str, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         let mut seen = 0;
         let mut shared = self.lock();
         loop {
@@ -377,27 +377,27 @@ impl Log {
                 return true;
             }
             seen = shared.lines.len();
-            let left = end.saturating_duration_since(Instant::now());
-            if shared.readers == 0 || left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if shared.readers == 0 || remaining.is_zero() {
                 return false;
             }
-            shared = self.shared.1.wait_timeout(shared, left).unwrap_or_else(|poison| poison.into_inner()).0;
+            shared = self.shared.1.wait_timeout(shared, remaining).unwrap_or_else(|poison| poison.into_inner()).0;
         }
     }
 
     /// Waits until the output lines satisfy `condition`. Returns `false` on timeout or if the process exits first.
-    pub(crate) fn wait_until(&self, patience: Duration, is_so: impl Fn(&[String]) -> bool) -> bool {
-        let end = Instant::now() + patience;
+    pub(crate) fn wait_until(&self, timeout: Duration, condition: impl Fn(&[String]) -> bool) -> bool {
+        let deadline = Instant::now() + timeout;
         let mut shared = self.lock();
         loop {
-            if is_so(&shared.lines) {
+            if condition(&shared.lines) {
                 return true;
             }
-            let left = end.saturating_duration_since(Instant::now());
-            if shared.readers == 0 || left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if shared.readers == 0 || remaining.is_zero() {
                 return false;
             }
-            shared = self.shared.1.wait_timeout(shared, left).unwrap_or_else(|poison| poison.into_inner()).0;
+            shared = self.shared.1.wait_timeout(shared, remaining).unwrap_or_else(|poison| poison.into_inner()).0;
         }
     }
 
@@ -423,20 +423,20 @@ pub fn run(command: &mut Command) -> Output {
 pub fn run_with_input(command: &mut Command, input: &[u8]) -> Output {
     use std::io::Write;
     without_etcd_variables(command);
-    let shown = format!("{command:?}");
+    let command_line = format!("{command:?}");
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .unwrap_or_else(|error| panic!("cannot run {shown}: {error}"));
+        .unwrap_or_else(|error| panic!("cannot run {command_line}: {error}"));
     let mut stdin = child.stdin.take().expect("child stdin should be piped");
     let _ = stdin.write_all(input);
     drop(stdin);
     let (out, err) = (drain(child.stdout.take()), drain(child.stderr.take()));
-    let status = wait_for_exit(&mut child, PATIENCE).unwrap_or_else(|| {
+    let status = wait_for_exit(&mut child, PROCESS_TIMEOUT).unwrap_or_else(|| {
         let _ = child.kill();
-        panic!("timed out waiting for {shown} to exit");
+        panic!("timed out waiting for {command_line} to exit");
     });
     Output { status, stdout: out.join().unwrap_or_default(), stderr: err.join().unwrap_or_default() }
 }
@@ -450,12 +450,12 @@ pub fn outcome(binary: &Path, line: &str) -> (Option<i32>, String, String) {
 }
 
 /// Runs oxetcd with each command line and asserts the exit code and the expected output text. If Go etcd is available, also asserts that its output is identical.
-pub fn assert_said_as_go(lines: &[(&str, i32, &str)]) {
+pub fn assert_output_matches_go(lines: &[(&str, i32, &str)]) {
     let reference = Reference::find();
-    for (line, code, words) in lines {
-        let ours = outcome(&our_etcd(), line);
+    for (line, code, expected) in lines {
+        let ours = outcome(&oxetcd_binary(), line);
         assert_eq!(ours.0, Some(*code), "{line}: {ours:?}");
-        assert!(ours.1.contains(words) || ours.2.contains(words), "{line}: {words:?} not found in {ours:?}");
+        assert!(ours.1.contains(expected) || ours.2.contains(expected), "{line}: {expected:?} not found in {ours:?}");
         if let Some(reference) = &reference {
             assert_eq!(ours, outcome(&reference.program("3.7", "etcd"), line), "{line}");
         }
@@ -484,9 +484,9 @@ fn drain<R: Read + Send + 'static>(pipe: Option<R>) -> std::thread::JoinHandle<V
     })
 }
 
-fn wait_for_exit(child: &mut Child, patience: Duration) -> Option<ExitStatus> {
-    let end = Instant::now() + patience;
-    while Instant::now() < end {
+fn wait_for_exit(child: &mut Child, timeout: Duration) -> Option<ExitStatus> {
+    let deadline = Instant::now() + timeout;
+    while Instant::now() < deadline {
         if let Ok(Some(status)) = child.try_wait() {
             return Some(status);
         }
@@ -510,12 +510,12 @@ pub(crate) fn without_etcd_variables(command: &mut Command) {
 /// Port range for test servers. It lies below the ephemeral range (32768 and up), so an outgoing connection cannot take a server's port during a restart.
 const PORTS: std::ops::Range<u16> = 16_384..32_768;
 /// Distance between the first ports of test processes with consecutive PIDs. It exceeds the number of ports that one process needs.
-const PORTS_APART: u32 = 211;
+const PORT_STRIDE: u32 = 211;
 static PORTS_TRIED: AtomicU16 = AtomicU16::new(0);
 
 /// Returns an unused loopback port, which is different on each call within a process.
 pub fn free_port() -> u16 {
-    let start = std::process::id().wrapping_mul(PORTS_APART) as u16;
+    let start = std::process::id().wrapping_mul(PORT_STRIDE) as u16;
     let next = || PORTS.start + start.wrapping_add(PORTS_TRIED.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u16;
     let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
     PORTS.map(|_| next()).find(is_free).expect("no free loopback port")

@@ -1,6 +1,6 @@
 //! Interactive child processes. A test can wait for their output lines and send them a newline.
 
-use crate::process::{Log, PATIENCE, without_etcd_variables};
+use crate::process::{Log, PROCESS_TIMEOUT, without_etcd_variables};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
@@ -46,40 +46,40 @@ impl Program {
     ///
     /// # Panics
     /// Panics on timeout or if the process exits first.
-    pub fn says_times(&self, line: &str, times: usize) {
-        let is_so = |lines: &[String]| lines.iter().filter(|said| *said == line).count() >= times;
-        assert!(self.out.wait_until(PATIENCE, is_so), "expected {line:?} on stdout {times} time(s): {}", self.all());
+    pub fn expect_line_times(&self, line: &str, times: usize) {
+        let condition = |lines: &[String]| lines.iter().filter(|printed| *printed == line).count() >= times;
+        assert!(self.out.wait_until(PROCESS_TIMEOUT, condition), "expected {line:?} on stdout {times} time(s): {}", self.output());
     }
 
     /// Waits until the process has printed `line`.
     ///
     /// # Panics
     /// Panics on timeout or if the process exits first.
-    pub fn says(&self, line: &str) {
-        self.says_times(line, 1);
+    pub fn expect_line(&self, line: &str) {
+        self.expect_line_times(line, 1);
     }
 
     /// Waits until a line on the process's stderr contains `text`.
     ///
     /// # Panics
     /// Panics on timeout or if the process exits first.
-    pub fn complains(&self, text: &str) {
-        let is_so = |lines: &[String]| lines.iter().any(|line| line.contains(text));
-        assert!(self.err.wait_until(PATIENCE, is_so), "expected {text:?} on stderr: {}", self.all());
+    pub fn expect_stderr(&self, text: &str) {
+        let condition = |lines: &[String]| lines.iter().any(|line| line.contains(text));
+        assert!(self.err.wait_until(PROCESS_TIMEOUT, condition), "expected {text:?} on stderr: {}", self.output());
     }
 
     /// Waits for a stdout line that starts with `prefix`, and returns the rest of that line.
     ///
     /// # Panics
     /// Panics on timeout or if the process exits first.
-    pub fn rest_of(&self, beginning: &str) -> String {
-        let is_so = |lines: &[String]| lines.iter().any(|line| line.starts_with(beginning));
-        assert!(self.out.wait_until(PATIENCE, is_so), "expected a stdout line starting with {beginning:?}: {}", self.all());
-        self.lines().iter().find_map(|line| line.strip_prefix(beginning)).map(str::to_owned).expect("a matching line was just found")
+    pub fn expect_prefix(&self, prefix: &str) -> String {
+        let condition = |lines: &[String]| lines.iter().any(|line| line.starts_with(prefix));
+        assert!(self.out.wait_until(PROCESS_TIMEOUT, condition), "expected a stdout line starting with {prefix:?}: {}", self.output());
+        self.lines().iter().find_map(|line| line.strip_prefix(prefix)).map(str::to_owned).expect("a matching line was just found")
     }
 
     /// Writes a newline to the process's stdin.
-    pub fn enter(&mut self) {
+    pub fn press_enter(&mut self) {
         // Ignore write errors. If the process has already exited, its exit status reports that.
         drop(self.child.stdin.as_mut().expect("child stdin should be piped").write_all(b"\n"));
     }
@@ -88,24 +88,24 @@ impl Program {
     ///
     /// # Panics
     /// Panics on timeout.
-    pub fn ends(mut self) -> ExitStatus {
-        let (pid, end) = (Pid::from_child(&self.child), Instant::now() + PATIENCE);
+    pub fn wait_for_exit(mut self) -> ExitStatus {
+        let (pid, deadline) = (Pid::from_child(&self.child), Instant::now() + PROCESS_TIMEOUT);
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         while !matches!(waitid(WaitId::Pid(pid), options), Ok(Some(_))) {
-            assert!(Instant::now() < end, "the process did not exit: {}", self.all());
+            assert!(Instant::now() < deadline, "the process did not exit: {}", self.output());
             std::thread::park_timeout(Duration::from_millis(5));
         }
-        self.end()
+        self.kill_and_reap()
     }
 
     /// Kills the process group and reaps the child. The group ID cannot be reused before the child is reaped, so no unrelated process is hit.
-    fn end(&mut self) -> ExitStatus {
+    fn kill_and_reap(&mut self) -> ExitStatus {
         let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
         self.child.wait().expect("failed to reap the child process")
     }
 
     /// Returns the process's name, stdout and stderr, for use in failure messages.
-    pub fn all(&self) -> String {
+    pub fn output(&self) -> String {
         format!("{}\n{}\n-- {}", self.name, self.lines().join("\n"), self.err.lines().join("\n"))
     }
 }
@@ -113,7 +113,7 @@ impl Program {
 impl Drop for Program {
     fn drop(&mut self) {
         if matches!(self.child.try_wait(), Ok(None)) {
-            self.end();
+            self.kill_and_reap();
         }
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! [`crate::linear`] checks the history for linearizability, and [`verify_history`] also compares it with the store's events. After an error, the outcome of a write is unknown, unless the error proves that it was never proposed (see [`was_not_proposed`]).
 
-use crate::ask::{self, Op};
-use crate::cluster::Seats;
-use crate::linear::{Call, Content, Expected, Judged, Operation, Outcome, check, check_log};
+use crate::request::{self, Op};
+use crate::cluster::TestCluster;
+use crate::linear::{Call, Content, Expected, CheckStats, Operation, Outcome, check, check_log};
 use crate::rng::Rng;
 use crate::wire::Wire;
 use api::pb::etcdserverpb as pb;
@@ -24,27 +24,27 @@ const BACK_OFF: Duration = Duration::from_millis(20);
 
 /// Parameters of the recorded workload.
 #[derive(Clone, Debug)]
-pub struct Habits {
+pub struct WorkloadConfig {
     pub seed: u64,
     pub clients: u64,
     pub keys: u64,
     /// Delay between a response and the client's next request.
     pub pause: Duration,
     /// Timeout for each request.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// How long a failed read, or a write that was never proposed, is retried on other members before the test fails. `None` disables retries.
-    pub insist: Option<Duration>,
+    pub retry_timeout: Option<Duration>,
 }
 
-impl Default for Habits {
-    fn default() -> Habits {
-        Habits {
+impl Default for WorkloadConfig {
+    fn default() -> WorkloadConfig {
+        WorkloadConfig {
             seed: 1,
             clients: 6,
             keys: 5,
             pause: Duration::from_millis(2),
-            patience: Duration::from_millis(1500),
-            insist: None,
+            timeout: Duration::from_millis(1500),
+            retry_timeout: None,
         }
     }
 }
@@ -59,16 +59,16 @@ pub struct Recorder {
 
 #[derive(Debug)]
 struct Shared {
-    habits: Habits,
+    config: WorkloadConfig,
     started: Instant,
     urls: Mutex<Vec<String>>,
-    book: Mutex<Book>,
+    journal: Mutex<Journal>,
     /// Number of acknowledged writes.
     acknowledged: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
-struct Book {
+struct Journal {
     operations: Vec<Operation>,
     last_value: u64,
     errors: BTreeMap<String, u64>,
@@ -87,10 +87,10 @@ pub struct Record {
 
 impl Record {
     /// Returns, for each test phase delimited by `Recorder::mark`, the number of writes with an unknown outcome and the increase in the raft term.
-    pub fn parts(&self) -> Vec<(u64, u64)> {
-        let open = self.operations.iter().filter(|operation| operation.outcome == Outcome::Unknown);
-        let part = |(&(from, before), &(till, after)): (&(u64, u64), &(u64, u64))| {
-            (open.clone().filter(|operation| (from..till).contains(&operation.from)).count() as u64, after - before)
+    pub fn phases(&self) -> Vec<(u64, u64)> {
+        let unknown = self.operations.iter().filter(|operation| operation.outcome == Outcome::Unknown);
+        let part = |(&(start, before), &(end, after)): (&(u64, u64), &(u64, u64))| {
+            (unknown.clone().filter(|operation| (start..end).contains(&operation.start)).count() as u64, after - before)
         };
         self.marks.iter().zip(self.marks.iter().skip(1)).map(part).collect()
     }
@@ -98,19 +98,19 @@ impl Record {
 
 impl Recorder {
     /// Starts the workload clients against the members at `urls`.
-    pub fn start(habits: Habits, urls: Vec<String>) -> Recorder {
+    pub fn start(config: WorkloadConfig, urls: Vec<String>) -> Recorder {
         let (stop, stopped) = watch::channel(false);
-        let clients = habits.clients;
+        let clients = config.clients;
         let shared = Arc::new(Shared {
-            habits,
+            config,
             started: Instant::now(),
             urls: Mutex::new(urls),
-            book: Mutex::new(Book::default()),
+            journal: Mutex::new(Journal::default()),
             acknowledged: watch::Sender::new(0),
         });
         let mut tasks = JoinSet::new();
         for number in 0..clients {
-            tasks.spawn(Client::new(shared.clone(), number).work(stopped.clone()));
+            tasks.spawn(Client::new(shared.clone(), number).run(stopped.clone()));
         }
         Recorder { shared, stop, clients: tasks }
     }
@@ -122,76 +122,76 @@ impl Recorder {
 
     /// Marks the start of the next test phase (see [`Record::phases`]). `term` is the cluster's current raft term.
     pub fn mark(&self, term: u64) {
-        let mut book = lock(&self.shared.book);
-        book.marks.push((nanos(&self.shared), term));
+        let mut journal = lock(&self.shared.journal);
+        journal.marks.push((nanos(&self.shared), term));
     }
 
     /// Waits until `writes` writes sent after this call are acknowledged, and returns the time of the first acknowledgment.
     ///
     /// # Errors
     /// Fails if that takes longer than `timeout`.
-    pub async fn progress(&self, more: usize, patience: Duration) -> Result<Instant, String> {
-        let (from, began) = (nanos(&self.shared), Instant::now());
+    pub async fn wait_for_writes(&self, writes: usize, timeout: Duration) -> Result<Instant, String> {
+        let (start, began) = (nanos(&self.shared), Instant::now());
         let mut count = self.shared.acknowledged.subscribe();
         let waiting = async {
             loop {
-                if let Some(first) = self.shared.first_of(more, from) {
+                if let Some(first) = self.shared.first_ack_time(writes, start) {
                     return first;
                 }
                 count.changed().await.expect("the recorder owns the channel's sender");
             }
         };
-        let done = tokio::time::timeout(patience, waiting).await;
+        let result = tokio::time::timeout(timeout, waiting).await;
         let first =
-            done.map_err(|_| format!("fewer than {more} writes succeeded within {patience:?}; errors so far: {:?}", self.errors()))?;
-        Ok(began + Duration::from_nanos(first - from))
+            result.map_err(|_| format!("fewer than {writes} writes succeeded within {timeout:?}; errors so far: {:?}", self.errors()))?;
+        Ok(began + Duration::from_nanos(first - start))
     }
 
     /// Returns the number of occurrences of each error so far.
     pub fn errors(&self) -> BTreeMap<String, u64> {
-        lock(&self.shared.book).errors.clone()
+        lock(&self.shared.journal).errors.clone()
     }
 
     /// Stops the clients and returns the recorded history.
-    pub async fn end(mut self) -> Record {
+    pub async fn finish(mut self) -> Record {
         self.stop.send_replace(true);
-        while let Some(done) = self.clients.join_next().await {
-            done.unwrap_or_else(|e| panic!("client task failed: {e}"));
+        while let Some(result) = self.clients.join_next().await {
+            result.unwrap_or_else(|e| panic!("client task failed: {e}"));
         }
-        let book = std::mem::take(&mut *lock(&self.shared.book));
-        Record { operations: book.operations, errors: book.errors, marks: book.marks }
+        let journal = std::mem::take(&mut *lock(&self.shared.journal));
+        Record { operations: journal.operations, errors: journal.errors, marks: journal.marks }
     }
 }
 
 impl Shared {
     /// Returns the earliest acknowledgment time among the writes sent after `start`, once at least `writes` of them have succeeded.
-    fn first_of(&self, more: usize, from: u64) -> Option<u64> {
-        let book = lock(&self.book);
-        let later = |o: &&Operation| o.from > from && matches!(o.outcome, Outcome::Written { .. });
-        let recent = book.operations.iter().rev().take_while(|o| o.till > from).filter(later);
-        let answers: Vec<u64> = recent.map(|o| o.till).collect();
-        (answers.len() >= more).then(|| answers.into_iter().min()).flatten()
+    fn first_ack_time(&self, writes: usize, start: u64) -> Option<u64> {
+        let journal = lock(&self.journal);
+        let later = |o: &&Operation| o.start > start && matches!(o.outcome, Outcome::Written { .. });
+        let recent = journal.operations.iter().rev().take_while(|o| o.end > start).filter(later);
+        let end_times: Vec<u64> = recent.map(|o| o.end).collect();
+        (end_times.len() >= writes).then(|| end_times.into_iter().min()).flatten()
     }
 
     fn next_value(&self) -> u64 {
-        let mut book = lock(&self.book);
-        book.last_value += 1;
-        book.last_value
+        let mut journal = lock(&self.journal);
+        journal.last_value += 1;
+        journal.last_value
     }
 
-    fn note(&self, key: &str, call: Call, from: u64, answer: &Result<Outcome, Status>) {
-        let outcome = answer.clone().unwrap_or(Outcome::Unknown);
-        let mut book = lock(&self.book);
-        let till = nanos(self);
-        if let Err(error) = answer {
-            *book.errors.entry(plain(error)).or_default() += 1;
+    fn record(&self, key: &str, call: Call, start: u64, response: &Result<Outcome, Status>) {
+        let outcome = response.clone().unwrap_or(Outcome::Unknown);
+        let mut journal = lock(&self.journal);
+        let end = nanos(self);
+        if let Err(error) = response {
+            *journal.errors.entry(error_label(error)).or_default() += 1;
         }
         // Omit writes that were never proposed and reads that failed, because neither constrains the history.
-        let nothing = call == Call::Get && answer.is_err() || answer.as_ref().is_err_and(was_not_proposed);
-        if !nothing {
-            book.operations.push(Operation { key: key.to_owned(), call, from, till, outcome });
+        let skip = call == Call::Get && response.is_err() || response.as_ref().is_err_and(was_not_proposed);
+        if !skip {
+            journal.operations.push(Operation { key: key.to_owned(), call, start, end, outcome });
         }
-        drop(book);
+        drop(journal);
         if matches!(outcome, Outcome::Written { .. }) {
             self.acknowledged.send_modify(|count| *count += 1);
         }
@@ -207,14 +207,14 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 /// Formats only the code and message of an error, so that errors from different addresses are counted together.
-fn plain(error: &Status) -> String {
+fn error_label(error: &Status) -> String {
     format!("{:?}: {}", error.code(), error.message())
 }
 
 /// Returns whether `error` proves that the request was never proposed to raft.
 pub fn was_not_proposed(error: &Status) -> bool {
-    let said = ["etcdserver: no leader", "etcdserver: too many requests", "raft proposal dropped"];
-    said.iter().any(|text| error.message().contains(text)) || was_not_sent(error)
+    let messages = ["etcdserver: no leader", "etcdserver: too many requests", "raft proposal dropped"];
+    messages.iter().any(|text| error.message().contains(text)) || was_not_sent(error)
 }
 
 /// Returns whether the request failed before it was sent, because there was no connection.
@@ -240,21 +240,21 @@ struct Client {
 
 impl Client {
     fn new(shared: Arc<Shared>, number: u64) -> Client {
-        let rng = Rng::new(shared.habits.seed ^ (number + 1) << 40);
+        let rng = Rng::new(shared.config.seed ^ (number + 1) << 40);
         let mut client = Client { shared, rng, url: String::new(), wires: BTreeMap::new(), seen: BTreeMap::new() };
-        client.go_elsewhere();
+        client.switch_member();
         client
     }
 
-    async fn work(mut self, stopped: watch::Receiver<bool>) {
+    async fn run(mut self, stopped: watch::Receiver<bool>) {
         while !*stopped.borrow() {
-            let key = format!("{PREFIX}{}", self.rng.below(self.shared.habits.keys));
+            let key = format!("{PREFIX}{}", self.rng.below(self.shared.config.keys));
             let call = self.next_call(&key);
             self.perform(&key, call, &stopped).await;
             if self.rng.one_in(50) {
-                self.go_elsewhere();
+                self.switch_member();
             }
-            tokio::time::sleep(self.shared.habits.pause).await;
+            tokio::time::sleep(self.shared.config.pause).await;
         }
     }
 
@@ -276,18 +276,18 @@ impl Client {
     async fn perform(&mut self, key: &str, call: Call, stopped: &watch::Receiver<bool>) {
         let began = Instant::now();
         loop {
-            let from = nanos(&self.shared);
-            let answer = self.send(key, call).await;
-            self.shared.note(key, call, from, &answer);
-            let error = match answer {
+            let start = nanos(&self.shared);
+            let response = self.send(key, call).await;
+            self.shared.record(key, call, start, &response);
+            let error = match response {
                 Ok(outcome) => return self.remember(key, call, outcome),
                 Err(error) => error,
             };
-            self.go_elsewhere();
+            self.switch_member();
             tokio::time::sleep(BACK_OFF).await;
-            let again = call == Call::Get || was_not_proposed(&error);
-            let Some(insist) = self.shared.habits.insist.filter(|_| again && !*stopped.borrow()) else { return };
-            assert!(began.elapsed() < insist, "no member accepted {call:?} on {key} within {insist:?}: {error:?}");
+            let retryable = call == Call::Get || was_not_proposed(&error);
+            let Some(retry_timeout) = self.shared.config.retry_timeout.filter(|_| retryable && !*stopped.borrow()) else { return };
+            assert!(began.elapsed() < retry_timeout, "no member accepted {call:?} on {key} within {retry_timeout:?}: {error:?}");
         }
     }
 
@@ -302,7 +302,7 @@ impl Client {
         self.seen.insert(key.to_owned(), content);
     }
 
-    fn go_elsewhere(&mut self) {
+    fn switch_member(&mut self) {
         let others: Vec<String> = lock(&self.shared.urls).iter().filter(|url| **url != self.url).cloned().collect();
         if !others.is_empty() {
             self.url = self.rng.pick(&others).clone();
@@ -310,7 +310,7 @@ impl Client {
     }
 
     async fn send(&mut self, key: &str, call: Call) -> Result<Outcome, Status> {
-        let connect = || Wire::lazy(&self.url, self.shared.habits.patience);
+        let connect = || Wire::lazy(&self.url, self.shared.config.timeout);
         let wire = self.wires.entry(self.url.clone()).or_insert_with(connect);
         send(wire, key, call, false).await
     }
@@ -323,48 +323,48 @@ impl Client {
 pub async fn send(wire: &Wire, key: &str, call: Call, serializable: bool) -> Result<Outcome, Status> {
     match call {
         Call::Get => {
-            let request = pb::RangeRequest { serializable, ..ask::get(key) };
-            wire.unary(ask::RANGE, &request).await.map(|answer| read(&answer))
+            let request = pb::RangeRequest { serializable, ..request::get(key) };
+            wire.unary(request::RANGE, &request).await.map(|response| read_outcome(&response))
         }
         Call::Put(value) => {
-            let answer: pb::PutResponse = wire.unary(ask::PUT, &ask::put(key, &text_of(value))).await?;
-            Ok(Outcome::Written { revision: answer.header.map_or(0, |header| header.revision) })
+            let response: pb::PutResponse = wire.unary(request::PUT, &request::put(key, &encode_value(value))).await?;
+            Ok(Outcome::Written { revision: response.header.map_or(0, |header| header.revision) })
         }
         Call::Swap { expected, new } => {
-            wire.unary(ask::TXN, &swap(key, expected, new)).await.map(|answer| swapped(&answer))
+            wire.unary(request::TXN, &swap(key, expected, new)).await.map(|response| swap_outcome(&response))
         }
     }
 }
 
 /// Encodes `value` as a zero-padded decimal string of 100 bytes.
-fn text_of(value: u64) -> String {
+fn encode_value(value: u64) -> String {
     format!("{value:0100}")
 }
 
 fn swap(key: &str, expected: Expected, new: u64) -> pb::TxnRequest {
     let found = match expected {
-        Expected::Value(None) => ask::absent(key),
-        Expected::Value(Some(value)) => ask::value_is(key, &text_of(value)),
+        Expected::Value(None) => request::absent(key),
+        Expected::Value(Some(value)) => request::value_is(key, &encode_value(value)),
         Expected::Revision(revision) => {
-            ask::comparison(key, 2, 0, Some(pb::compare::TargetUnion::ModRevision(revision)))
+            request::comparison(key, 2, 0, Some(pb::compare::TargetUnion::ModRevision(revision)))
         }
     };
-    ask::txn(vec![found], vec![ask::put(key, &text_of(new)).op()], vec![ask::get(key).op()])
+    request::txn(vec![found], vec![request::put(key, &encode_value(new)).op()], vec![request::get(key).op()])
 }
 
-fn swapped(answer: &pb::TxnResponse) -> Outcome {
-    let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-    match answer.responses.first().and_then(|response| response.response.as_ref()) {
-        Some(pb::response_op::Response::ResponseRange(range)) if !answer.succeeded => {
+fn swap_outcome(response: &pb::TxnResponse) -> Outcome {
+    let revision = response.header.as_ref().map_or(0, |header| header.revision);
+    match response.responses.first().and_then(|response| response.response.as_ref()) {
+        Some(pb::response_op::Response::ResponseRange(range)) if !response.succeeded => {
             Outcome::Read { found: range.kvs.first().map(content), revision }
         }
         _ => Outcome::Written { revision },
     }
 }
 
-fn read(answer: &pb::RangeResponse) -> Outcome {
-    let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-    Outcome::Read { found: answer.kvs.first().map(content), revision }
+fn read_outcome(response: &pb::RangeResponse) -> Outcome {
+    let revision = response.header.as_ref().map_or(0, |header| header.revision);
+    Outcome::Read { found: response.kvs.first().map(content), revision }
 }
 
 fn content(kv: &KeyValue) -> Content {
@@ -376,11 +376,11 @@ fn content(kv: &KeyValue) -> Content {
 /// Reads the workload's writes from a member's watch history, as `(revision, key, value)`.
 pub async fn events(url: &str) -> Vec<(i64, String, u64)> {
     let wire = Wire::connect(url).await;
-    let everything: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("Range failed");
+    let everything: pb::RangeResponse = wire.unary(request::RANGE, &request::all_keys()).await.expect("Range failed");
     let newest =
         everything.kvs.iter().filter(|kv| kv.key.starts_with(PREFIX.as_bytes())).map(|kv| kv.mod_revision).max();
-    let request = pb::WatchCreateRequest { start_revision: 1, ..ask::watch(PREFIX, &ask::prefix_end(PREFIX)) };
-    let mut stream = wire.stream(ask::WATCH, ask::create(request).encode_to_vec().into(), &[]);
+    let request = pb::WatchCreateRequest { start_revision: 1, ..request::watch(PREFIX, &request::prefix_end(PREFIX)) };
+    let mut stream = wire.stream(request::WATCH, request::create(request).encode_to_vec().into(), &[]);
     let mut all: Vec<(i64, String, u64)> = Vec::new();
     while all.last().map(|event| event.0) < newest {
         let response: pb::WatchResponse = stream.next().await.expect("watch stream failed").expect("watch stream ended early");
@@ -393,12 +393,12 @@ pub async fn events(url: &str) -> Vec<(i64, String, u64)> {
 }
 
 /// Asserts that all members have the same data, that the history is linearizable, and that every member has every acknowledged write.
-pub async fn judge(seats: &Seats, record: &Record) -> Judged {
-    seats.agree().await;
-    let judged = check(&record.operations).unwrap_or_else(|e| panic!("not linearizable: {e}"));
-    for n in seats.running() {
-        let events = events(&seats.url(n)).await;
+pub async fn verify_history(cluster: &TestCluster, record: &Record) -> CheckStats {
+    cluster.assert_consistent().await;
+    let stats = check(&record.operations).unwrap_or_else(|e| panic!("not linearizable: {e}"));
+    for n in cluster.running() {
+        let events = events(&cluster.url(n)).await;
         check_log(&record.operations, &events).unwrap_or_else(|e| panic!("history does not match the events of member {n}: {e}"));
     }
-    judged
+    stats
 }

@@ -14,7 +14,7 @@ pub struct Family {
 }
 
 /// Labels whose values are the same on all servers that handled the same requests.
-const FIXED: [&str; 11] = [
+const DETERMINISTIC_LABELS: [&str; 11] = [
     "type",
     "name",
     "stage",
@@ -39,7 +39,7 @@ pub fn families(page: &str) -> BTreeMap<String, Family> {
             all.insert(current.clone(), Family { kind: kind.to_owned(), ..Family::default() });
         } else if !line.starts_with('#') && !line.is_empty() {
             let family = all.get_mut(&current).unwrap_or_else(|| panic!("sample has no preceding TYPE line: {line}"));
-            note(family, line);
+            add_sample(family, line);
         }
     }
     all
@@ -51,7 +51,7 @@ pub fn value(page: &str, series: &str) -> Option<f64> {
     line.rsplit_once(' ')?.1.parse().ok()
 }
 
-fn note(family: &mut Family, line: &str) {
+fn add_sample(family: &mut Family, line: &str) {
     let labels = line.split_once('{').and_then(|(_, rest)| rest.rsplit_once('}')).map_or("", |(labels, _)| labels);
     let mut set = BTreeSet::new();
     for pair in labels.split(',').filter(|pair| !pair.is_empty()) {
@@ -61,7 +61,7 @@ fn note(family: &mut Family, line: &str) {
                 let bound: f64 = value.trim_matches('"').replace("+Inf", "inf").parse().expect("bucket bound or quantile should be a number");
                 family.bounds.insert(format!("{bound:.6}"));
             }
-            _ if FIXED.contains(&name) => drop(set.insert(pair.to_owned())),
+            _ if DETERMINISTIC_LABELS.contains(&name) => drop(set.insert(pair.to_owned())),
             _ => drop(set.insert(name.to_owned())),
         }
     }
@@ -98,7 +98,7 @@ mod tests {
                         a_sum{op=\"Put\"} 0.5\na_count{op=\"Put\"} 1\n# TYPE b gauge\nb 2e+09\n";
 
     #[test]
-    fn pages_are_compared_by_what_there_is() {
+    fn comparison_ignores_sample_values() {
         assert_eq!(differences(PAGE, PAGE), Vec::<String>::new());
         assert_eq!(differences(PAGE, &PAGE.replace("0.5", "7").replace("} 1", "} 9")), Vec::<String>::new());
         assert_eq!(differences(PAGE, &PAGE.replace("gauge", "counter")), ["b: gauge in Go etcd, counter in oxetcd"]);

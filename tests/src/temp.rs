@@ -12,29 +12,29 @@ pub struct TempDir {
 }
 
 /// The standard tmpfs mount on Linux.
-const MEMORY: &str = "/dev/shm";
+const TMPFS: &str = "/dev/shm";
 /// Free bytes required to use tmpfs: enough for two concurrent tests with seven members and two 64 MiB WAL segments per member, plus headroom.
-const MEMORY_FREE_MIN: u64 = 4 << 30;
+const TMPFS_FREE_MIN: u64 = 4 << 30;
 
 impl TempDir {
     /// Creates an empty directory whose name contains `label`, the process ID and a counter.
     pub fn new(label: &str) -> TempDir {
-        TempDir::below(&std::env::temp_dir(), label)
+        TempDir::new_in(&std::env::temp_dir(), label)
     }
 
     /// Creates a directory for a cluster's data, on tmpfs if it has enough space.
     ///
     /// Concurrent tests that fsync to one slow disk can stall each other for seconds. That triggers elections and would make assertions about the leader flaky.
     pub fn for_cluster(label: &str) -> TempDir {
-        let memory = Path::new(MEMORY);
-        let room = rustix::fs::statvfs(memory).is_ok_and(|disk| disk.f_bavail * disk.f_frsize >= MEMORY_FREE_MIN);
-        if room && rustix::fs::access(memory, rustix::fs::Access::WRITE_OK).is_ok() {
-            return TempDir::below(memory, label);
+        let tmpfs = Path::new(TMPFS);
+        let has_space = rustix::fs::statvfs(tmpfs).is_ok_and(|disk| disk.f_bavail * disk.f_frsize >= TMPFS_FREE_MIN);
+        if has_space && rustix::fs::access(tmpfs, rustix::fs::Access::WRITE_OK).is_ok() {
+            return TempDir::new_in(tmpfs, label);
         }
         TempDir::new(label)
     }
 
-    fn below(base: &Path, label: &str) -> TempDir {
+    fn new_in(base: &Path, label: &str) -> TempDir {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = base.join(format!("oxetcd-{label}-{}-{number}", std::process::id()));
         let _ = std::fs::remove_dir_all(&path);

@@ -6,10 +6,10 @@ use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
 /// Timeout for each read from the socket.
-const PATIENCE: Duration = Duration::from_secs(120);
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Response headers that are compared between servers. The others depend on the HTTP library.
-const SHOWN: [&str; 10] = [
+const COMPARED_HEADERS: [&str; 10] = [
     "access-control-allow-headers",
     "access-control-allow-methods",
     "access-control-allow-origin",
@@ -37,16 +37,16 @@ impl Reply {
     }
 
     /// Formats the status, the compared headers and the body for a transcript.
-    pub fn shown(&self) -> String {
-        let telling = self.headers.iter().filter(|(name, _)| SHOWN.contains(&name.as_str()));
-        let headers: String = telling.map(|(name, value)| format!("{name}: {value}\n")).collect();
+    pub fn summary(&self) -> String {
+        let compared = self.headers.iter().filter(|(name, _)| COMPARED_HEADERS.contains(&name.as_str()));
+        let headers: String = compared.map(|(name, value)| format!("{name}: {value}\n")).collect();
         format!("{}\n{headers}\n{}", self.status, self.body)
     }
 }
 
 /// An HTTP response whose body has not been read completely.
 #[derive(Debug)]
-pub struct Coming {
+pub struct StreamingReply {
     pub head: Reply,
     reader: BufReader<TcpStream>,
     /// Bytes remaining in the current chunk, or `None` if the body does not use chunked encoding.
@@ -56,7 +56,7 @@ pub struct Coming {
 
 /// Sends a request and reads the complete response.
 pub fn send(address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Reply {
-    open(address, method, path, headers, body).whole()
+    open(address, method, path, headers, body).into_reply()
 }
 
 /// Sends a POST request, like `curl -d body http://address/path`.
@@ -65,9 +65,9 @@ pub fn post(address: &str, path: &str, body: &str) -> Reply {
 }
 
 /// Sends a request and reads only the status line and headers of the response.
-pub fn open(address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Coming {
+pub fn open(address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> StreamingReply {
     let mut stream = TcpStream::connect(address).expect("failed to connect to the server");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a nonzero timeout is valid");
+    stream.set_read_timeout(Some(READ_TIMEOUT)).expect("a nonzero timeout is valid");
     let given = |name: &str| headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name));
     let mut request = format!("{method} {path} HTTP/1.1\r\n");
     if !given("host") {
@@ -83,11 +83,11 @@ pub fn open(address: &str, method: &str, path: &str, headers: &[(&str, &str)], b
         request += &format!("Content-Length: {}\r\n", body.len());
     }
     stream.write_all(format!("{request}\r\n{body}").as_bytes()).expect("failed to send the request");
-    Coming::begin(stream)
+    StreamingReply::read_head(stream)
 }
 
-impl Coming {
-    fn begin(stream: TcpStream) -> Coming {
+impl StreamingReply {
+    fn read_head(stream: TcpStream) -> StreamingReply {
         let mut reader = BufReader::new(stream);
         let mut line = String::new();
         reader.read_line(&mut line).expect("failed to read the status line");
@@ -100,46 +100,46 @@ impl Coming {
             head.headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
         }
         let chunked = head.headers.get("transfer-encoding").is_some_and(|v| v == "chunked");
-        Coming { head, reader, chunk: chunked.then_some(0), ended: false }
+        StreamingReply { head, reader, chunk: chunked.then_some(0), ended: false }
     }
 
     /// Reads the next part of the body. Returns an empty vector at the end.
-    fn piece(&mut self) -> Vec<u8> {
-        let mut piece = vec![0; 64 << 10];
+    fn read_chunk(&mut self) -> Vec<u8> {
+        let mut data = vec![0; 64 << 10];
         let length = match self.chunk {
             _ if self.ended => 0,
-            None => self.reader.read(&mut piece).expect("failed to read the response body"),
+            None => self.reader.read(&mut data).expect("failed to read the response body"),
             Some(0) => {
                 let mut size = String::new();
                 self.reader.read_line(&mut size).expect("failed to read the chunk size");
                 let size = usize::from_str_radix(size.trim(), 16).expect("chunk size should be hexadecimal");
-                piece.resize(size, 0);
-                self.reader.read_exact(&mut piece).expect("failed to read the chunk data");
+                data.resize(size, 0);
+                self.reader.read_exact(&mut data).expect("failed to read the chunk data");
                 self.reader.read_line(&mut String::new()).expect("failed to read the chunk terminator");
                 size
             }
             Some(_) => 0,
         };
         self.ended |= length == 0;
-        piece.truncate(length);
-        piece
+        data.truncate(length);
+        data
     }
 
     /// Reads until `count` body lines have arrived or the body ends, and returns all lines read. Nothing is buffered between calls, so lines that may share a chunk must be requested together.
     pub fn lines(&mut self, count: usize) -> Vec<String> {
-        let mut held = Vec::new();
-        while held.iter().filter(|byte| **byte == b'\n').count() < count {
-            let piece = self.piece();
-            if piece.is_empty() {
+        let mut buffer = Vec::new();
+        while buffer.iter().filter(|byte| **byte == b'\n').count() < count {
+            let data = self.read_chunk();
+            if data.is_empty() {
                 break;
             }
-            held.extend(piece);
+            buffer.extend(data);
         }
-        String::from_utf8_lossy(&held).lines().map(str::to_owned).collect()
+        String::from_utf8_lossy(&buffer).lines().map(str::to_owned).collect()
     }
 
     /// Reads the rest of the body as text and returns the complete response.
-    pub fn whole(self) -> Reply {
+    pub fn into_reply(self) -> Reply {
         let (head, body) = self.bytes();
         Reply { body: String::from_utf8_lossy(&body).into_owned(), ..head }
     }
@@ -149,11 +149,11 @@ impl Coming {
         let length = self.head.headers.get("content-length").and_then(|text| text.parse::<usize>().ok());
         let mut body = Vec::new();
         while length.is_none_or(|length| body.len() < length) {
-            let piece = self.piece();
-            if piece.is_empty() {
+            let data = self.read_chunk();
+            if data.is_empty() {
                 break;
             }
-            body.extend(piece);
+            body.extend(data);
         }
         (self.head, body)
     }
@@ -164,7 +164,7 @@ impl Coming {
     }
 
     /// Closes the connection.
-    pub fn hang_up(self) {
+    pub fn close(self) {
         let _ = self.reader.get_ref().shutdown(Shutdown::Both);
     }
 }

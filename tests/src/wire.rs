@@ -14,21 +14,21 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 /// Default response timeout. After it, a call fails with [`timeout_status`].
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const RPC_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long a client created by [`Wire::retrying`] keeps retrying a request.
-const STEADFASTNESS: Duration = Duration::from_secs(120);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay between retries of a request.
-const BREATH: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A raw gRPC connection to one server.
 #[derive(Clone, Debug)]
 pub struct Wire {
     channel: Channel,
     /// Timeout for a single attempt of a request.
-    patience: Duration,
+    timeout: Duration,
     /// How long to retry requests that fail because the leader is missing or has changed.
-    steadfastness: Duration,
+    retry_timeout: Duration,
 }
 
 /// gRPC request metadata, as name-value pairs.
@@ -39,20 +39,20 @@ impl Wire {
     pub async fn connect(url: &str) -> Wire {
         let endpoint = Endpoint::from_shared(url.to_owned()).expect("test URL should be valid");
         let channel = endpoint.connect().await.unwrap_or_else(|error| panic!("cannot connect to {url}: {error}"));
-        Wire { channel, patience: PATIENCE, steadfastness: Duration::ZERO }
+        Wire { channel, timeout: RPC_TIMEOUT, retry_timeout: Duration::ZERO }
     }
 
     /// Creates a client that retries unary requests across leader changes, for cluster tests that are not about elections.
     ///
     /// The leader can change whenever the disk or CPU stalls for an election timeout. Requests whose response was lost are also retried, so they may be applied twice.
-    pub fn steady(url: &str) -> Wire {
-        Wire { steadfastness: STEADFASTNESS, ..Wire::lazy(url, PATIENCE) }
+    pub fn retrying(url: &str) -> Wire {
+        Wire { retry_timeout: RETRY_TIMEOUT, ..Wire::lazy(url, RPC_TIMEOUT) }
     }
 
     /// Creates a client that connects on first use and reconnects after failures. `timeout` limits each request.
-    pub fn lazy(url: &str, patience: Duration) -> Wire {
+    pub fn lazy(url: &str, timeout: Duration) -> Wire {
         let endpoint = Endpoint::from_shared(url.to_owned()).expect("test URL should be valid");
-        Wire { channel: endpoint.connect_timeout(patience).connect_lazy(), patience, steadfastness: Duration::ZERO }
+        Wire { channel: endpoint.connect_timeout(timeout).connect_lazy(), timeout, retry_timeout: Duration::ZERO }
     }
 
     /// Sends a unary request and decodes the response.
@@ -62,34 +62,34 @@ impl Wire {
 
     /// Sends an encoded unary request with `metadata` and returns the encoded response.
     pub async fn bytes(&self, path: &'static str, request: Bytes, metadata: Metadata<'_>) -> Result<Bytes, Status> {
-        let end = Instant::now() + self.steadfastness;
+        let deadline = Instant::now() + self.retry_timeout;
         loop {
-            match self.once(path, request.clone(), metadata).await {
-                Err(status) if between_leaders(&status) && Instant::now() < end => tokio::time::sleep(BREATH).await,
-                told => return told,
+            match self.attempt(path, request.clone(), metadata).await {
+                Err(status) if is_retryable(&status) && Instant::now() < deadline => tokio::time::sleep(RETRY_INTERVAL).await,
+                result => return result,
             }
         }
     }
 
-    async fn once(&self, path: &'static str, request: Bytes, metadata: Metadata<'_>) -> Result<Bytes, Status> {
+    async fn attempt(&self, path: &'static str, request: Bytes, metadata: Metadata<'_>) -> Result<Bytes, Status> {
         let mut grpc = self.grpc();
         let call = async {
             grpc.ready().await.map_err(|error| Status::unavailable(format!("not ready: {error}")))?;
             grpc.unary(with_metadata(request, metadata), path_of(path), RawCodec).await
         };
-        tokio::time::timeout(self.patience, call)
+        tokio::time::timeout(self.timeout, call)
             .await
-            .unwrap_or_else(|_| Err(silence()))
+            .unwrap_or_else(|_| Err(timeout_status()))
             .map(|reply| reply.into_inner())
     }
 
     /// Opens a bidirectional or server-streaming call and sends `first` as its first message.
     pub fn stream(&self, path: &'static str, first: Bytes, metadata: Metadata<'_>) -> Stream {
         let (requests, outgoing) = mpsc::unbounded_channel();
-        let (answers, incoming) = mpsc::unbounded_channel();
+        let (responses, incoming) = mpsc::unbounded_channel();
         requests.send(first).expect("the channel's receiver is still in scope");
         let request = with_metadata(UnboundedReceiverStream::new(outgoing), metadata);
-        tokio::spawn(pump(self.grpc(), request, path, answers));
+        tokio::spawn(pump(self.grpc(), request, path, responses));
         Stream { requests: Some(requests), incoming }
     }
 
@@ -119,7 +119,7 @@ impl Wire {
 }
 
 /// Returns whether `status` may be caused by a missing leader or a leader change.
-fn between_leaders(status: &Status) -> bool {
+fn is_retryable(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable => status.message() != "etcdserver: rpc not supported for learner",
         Code::DeadlineExceeded => true,
@@ -130,7 +130,7 @@ fn between_leaders(status: &Status) -> bool {
 }
 
 /// Returns the error that the harness reports when a server does not respond in time.
-pub fn silence() -> Status {
+pub fn timeout_status() -> Status {
     Status::new(Code::DeadlineExceeded, "(no response within the test timeout)")
 }
 
@@ -156,53 +156,53 @@ impl Stream {
 
     /// Returns the next message, or `None` if the stream ended with an OK status. Fails with [`timeout_status`] if nothing arrives in time.
     pub async fn next<A: Message + Default>(&mut self) -> Result<Option<A>, Status> {
-        self.next_within(PATIENCE).await
+        self.next_within(RPC_TIMEOUT).await
     }
 
     /// Like [`Stream::next`], but with a custom timeout.
-    pub async fn next_within<A: Message + Default>(&mut self, patience: Duration) -> Result<Option<A>, Status> {
-        match tokio::time::timeout(patience, self.incoming.recv()).await {
+    pub async fn next_within<A: Message + Default>(&mut self, timeout: Duration) -> Result<Option<A>, Status> {
+        match tokio::time::timeout(timeout, self.incoming.recv()).await {
             Ok(Some(Ok(bytes))) => decode(bytes).map(Some),
             Ok(Some(Err(status))) => Err(status),
             Ok(None) => Ok(None),
-            Err(_) => Err(silence()),
+            Err(_) => Err(timeout_status()),
         }
     }
 }
 
-type Answers = mpsc::UnboundedSender<Result<Bytes, Status>>;
+type ResponseSender = mpsc::UnboundedSender<Result<Bytes, Status>>;
 
 async fn pump(
     mut grpc: tonic::client::Grpc<Channel>,
     request: Request<UnboundedReceiverStream<Bytes>>,
     path: &'static str,
-    answers: Answers,
+    responses: ResponseSender,
 ) {
     if let Err(error) = grpc.ready().await {
-        let _ = answers.send(Err(Status::unavailable(format!("not ready: {error}"))));
+        let _ = responses.send(Err(Status::unavailable(format!("not ready: {error}"))));
         return;
     }
     match grpc.streaming(request, path_of(path), RawCodec).await {
-        Ok(reply) => forward(reply.into_inner(), &answers).await,
+        Ok(reply) => forward(reply.into_inner(), &responses).await,
         Err(status) => {
-            let _ = answers.send(Err(status));
+            let _ = responses.send(Err(status));
         }
     }
 }
 
 /// Forwards messages until the stream ends or the test drops the receiver. Dropping the stream cancels the call on the server.
-async fn forward(mut stream: tonic::Streaming<Bytes>, answers: &Answers) {
+async fn forward(mut stream: tonic::Streaming<Bytes>, responses: &ResponseSender) {
     loop {
         let message = tokio::select! {
             message = stream.message() => message,
-            () = answers.closed() => return,
+            () = responses.closed() => return,
         };
         let last = match message {
-            Ok(Some(bytes)) => answers.send(Ok(bytes)).is_err(),
+            Ok(Some(bytes)) => responses.send(Ok(bytes)).is_err(),
             Ok(None) => true,
             Err(status) => {
                 // Ignore the send error, because the test may have dropped the receiver.
-                drop(answers.send(Err(status)));
+                drop(responses.send(Err(status)));
                 true
             }
         };

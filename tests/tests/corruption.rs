@@ -1,9 +1,9 @@
 //! Tests the periodic, compaction hash and initial corruption checks. If `OXETCD_REFERENCE` is set, also tests clusters in which oxetcd and Go etcd members check each other.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_tests::ask;
-use oxetcd_tests::cluster::{Cluster, Seats, plan};
-use oxetcd_tests::places::{Reference, our_etcd};
+use oxetcd_tests::request;
+use oxetcd_tests::cluster::{Cluster, TestCluster, plan};
+use oxetcd_tests::paths::{Reference, oxetcd_binary};
 use oxetcd_tests::process::{Launch, Server};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
@@ -12,16 +12,16 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tonic::Status;
 
-const PATIENCE: Duration = Duration::from_secs(120);
-const SOUND: &[u8] = b"sound-value";
-const ROTTEN: &[u8] = b"rotten-valu";
+const TIMEOUT: Duration = Duration::from_secs(120);
+const ORIGINAL_VALUE: &[u8] = b"sound-value";
+const CORRUPTED_VALUE: &[u8] = b"rotten-valu";
 
 async fn call<A: Message + Default>(server: &Server, path: &'static str, request: &impl Message) -> Result<A, Status> {
-    Wire::steady(&server.client_url()).unary(path, request).await
+    Wire::retrying(&server.client_url()).unary(path, request).await
 }
 
 async fn status(server: &Server) -> pb::StatusResponse {
-    call(server, ask::STATUS, &pb::StatusRequest {}).await.expect("failed to get the status")
+    call(server, request::STATUS, &pb::StatusRequest {}).await.expect("failed to get the status")
 }
 
 fn id(status: &pb::StatusResponse) -> u64 {
@@ -29,80 +29,80 @@ fn id(status: &pb::StatusResponse) -> u64 {
 }
 
 /// Starts three members and writes values that are easy to locate in their backend files.
-async fn cluster(folder: &TempDir, binaries: [PathBuf; 3], flags: &[&str]) -> Cluster {
-    let launches = plan(&binaries[0], folder.path(), 3);
+async fn start_cluster(dir: &TempDir, binaries: [PathBuf; 3], flags: &[&str]) -> Cluster {
+    let launches = plan(&binaries[0], dir.path(), 3);
     let launches: Vec<Launch> = launches
         .into_iter()
         .zip(&binaries)
         .map(|(launch, binary)| launch.with_binary(binary).with_flags(flags))
         .collect();
-    let cluster = Cluster::start(&launches).unwrap_or_else(|refusal| panic!("{refusal}"));
+    let cluster = Cluster::start(&launches).unwrap_or_else(|failure| panic!("{failure}"));
     for n in 0..20 {
-        let request = pb::PutRequest { key: format!("k{n}").into(), value: SOUND.into(), ..Default::default() };
-        call::<pb::PutResponse>(&cluster.members[0], ask::PUT, &request).await.expect("put failed");
+        let request = pb::PutRequest { key: format!("k{n}").into(), value: ORIGINAL_VALUE.into(), ..Default::default() };
+        call::<pb::PutResponse>(&cluster.members[0], request::PUT, &request).await.expect("put failed");
     }
     cluster
 }
 
 /// Moves leadership away from a member, stops it and corrupts values in its backend. Returns its ID and launch configuration.
-async fn rot(cluster: &mut Cluster, at: usize) -> (u64, Launch) {
-    let own = id(&status(&cluster.members[at]).await);
-    let other = id(&status(&cluster.members[(at + 1) % 3]).await);
-    let until = Instant::now() + PATIENCE;
-    while status(&cluster.members[at]).await.leader == own {
+async fn corrupt_member(cluster: &mut Cluster, index: usize) -> (u64, Launch) {
+    let member_id = id(&status(&cluster.members[index]).await);
+    let other = id(&status(&cluster.members[(index + 1) % 3]).await);
+    let deadline = Instant::now() + TIMEOUT;
+    while status(&cluster.members[index]).await.leader == member_id {
         let request = pb::MoveLeaderRequest { target_id: other };
-        let moved = call::<pb::MoveLeaderResponse>(&cluster.members[at], ask::MOVE_LEADER, &request).await;
+        let moved = call::<pb::MoveLeaderResponse>(&cluster.members[index], request::MOVE_LEADER, &request).await;
         // Retry on failure, because a slow disk can delay a vote past the leadership transfer timeout.
-        assert!(moved.is_ok() || Instant::now() < until, "{moved:?}");
+        assert!(moved.is_ok() || Instant::now() < deadline, "{moved:?}");
     }
-    let server = cluster.members.remove(at);
+    let server = cluster.members.remove(index);
     let launch = server.launch().clone();
     server.stop();
     let path = launch.data_dir.join("member/snap/db");
     let mut bytes = std::fs::read(&path).expect("failed to read the file");
-    let places: Vec<usize> =
-        bytes.windows(SOUND.len()).enumerate().filter(|(_, w)| *w == SOUND).map(|(place, _)| place).collect();
-    assert!(!places.is_empty(), "the values were not found in the backend file");
-    places.into_iter().for_each(|place| bytes[place..place + ROTTEN.len()].copy_from_slice(ROTTEN));
+    let offsets: Vec<usize> =
+        bytes.windows(ORIGINAL_VALUE.len()).enumerate().filter(|(_, w)| *w == ORIGINAL_VALUE).map(|(offset, _)| offset).collect();
+    assert!(!offsets.is_empty(), "the values were not found in the backend file");
+    offsets.into_iter().for_each(|offset| bytes[offset..offset + CORRUPTED_VALUE.len()].copy_from_slice(CORRUPTED_VALUE));
     std::fs::write(&path, bytes).expect("failed to write the file");
-    (own, launch)
+    (member_id, launch)
 }
 
 /// Waits for an alarm and asserts that it is a CORRUPT alarm for `member`.
-async fn blamed(cluster: &Cluster, member: u64) {
-    let until = Instant::now() + PATIENCE;
+async fn wait_for_corrupt_alarm(cluster: &Cluster, member: u64) {
+    let deadline = Instant::now() + TIMEOUT;
     let get = pb::AlarmRequest::default();
     loop {
-        let found: pb::AlarmResponse = call(&cluster.members[0], ask::ALARM, &get).await.expect("failed to list alarms");
+        let found: pb::AlarmResponse = call(&cluster.members[0], request::ALARM, &get).await.expect("failed to list alarms");
         if !found.alarms.is_empty() {
             let corrupt = pb::AlarmMember { member_id: member, alarm: pb::AlarmType::Corrupt as i32 };
             assert_eq!(found.alarms, [corrupt]);
             return;
         }
-        assert!(Instant::now() < until, "no alarm was raised:\n{}", cluster.members[0].log());
+        assert!(Instant::now() < deadline, "no alarm was raised:\n{}", cluster.members[0].log());
     }
 }
 
-async fn is_found_while_it_runs(binaries: [PathBuf; 3], at: usize, flags: &[&str]) {
-    let folder = TempDir::for_cluster("rotten");
-    let mut cluster = cluster(&folder, binaries, flags).await;
-    let (member, launch) = rot(&mut cluster, at).await;
-    cluster.members.push(launch.try_start().unwrap_or_else(|refusal| panic!("{refusal}")));
-    if flags == COMPACTIONS {
+async fn check_runtime_detection(binaries: [PathBuf; 3], index: usize, flags: &[&str]) {
+    let dir = TempDir::for_cluster("rotten");
+    let mut cluster = start_cluster(&dir, binaries, flags).await;
+    let (member, launch) = corrupt_member(&mut cluster, index).await;
+    cluster.members.push(launch.try_start().unwrap_or_else(|failure| panic!("{failure}")));
+    if flags == COMPACT_HASH_CHECK_FLAGS {
         let compact = pb::CompactionRequest { revision: 15, physical: false };
-        call::<pb::CompactionResponse>(&cluster.members[0], ask::COMPACT, &compact).await.expect("compaction failed");
+        call::<pb::CompactionResponse>(&cluster.members[0], request::COMPACT, &compact).await.expect("compaction failed");
     }
     // The periodic check needs no trigger, so it may have raised the alarm already.
-    blamed(&cluster, member).await;
-    let refused = call::<pb::PutResponse>(&cluster.members[0], ask::PUT, &ask::put("k", "v")).await;
+    wait_for_corrupt_alarm(&cluster, member).await;
+    let refused = call::<pb::PutResponse>(&cluster.members[0], request::PUT, &request::put("k", "v")).await;
     assert_eq!(refused.expect_err("writes should fail after a CORRUPT alarm").message(), "etcdserver: corrupt cluster");
 }
 
-const EVERY_SECOND: &[&str] = &["--corrupt-check-time=1s"];
-const COMPACTIONS: &[&str] = &["--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=1s"];
+const PERIODIC_CHECK_FLAGS: &[&str] = &["--corrupt-check-time=1s"];
+const COMPACT_HASH_CHECK_FLAGS: &[&str] = &["--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=1s"];
 
 fn ours() -> [PathBuf; 3] {
-    [our_etcd(), our_etcd(), our_etcd()]
+    [oxetcd_binary(), oxetcd_binary(), oxetcd_binary()]
 }
 
 fn go() -> Option<PathBuf> {
@@ -110,74 +110,74 @@ fn go() -> Option<PathBuf> {
 }
 
 #[tokio::test]
-async fn the_leader_finds_rotten_data() {
-    is_found_while_it_runs(ours(), 0, EVERY_SECOND).await;
+async fn periodic_check_detects_corruption() {
+    check_runtime_detection(ours(), 0, PERIODIC_CHECK_FLAGS).await;
 }
 
 #[tokio::test]
-async fn the_leader_finds_rotten_data_by_the_hashes_of_compactions() {
-    is_found_while_it_runs(ours(), 1, COMPACTIONS).await;
+async fn compact_hash_check_detects_corruption() {
+    check_runtime_detection(ours(), 1, COMPACT_HASH_CHECK_FLAGS).await;
 }
 
 #[tokio::test]
-async fn gos_leader_finds_our_rotten_data() {
+async fn go_leader_detects_corrupted_oxetcd_member() {
     let Some(go) = go() else { return };
-    is_found_while_it_runs([go.clone(), our_etcd(), go.clone()], 1, EVERY_SECOND).await;
-    is_found_while_it_runs([go.clone(), our_etcd(), go], 1, COMPACTIONS).await;
+    check_runtime_detection([go.clone(), oxetcd_binary(), go.clone()], 1, PERIODIC_CHECK_FLAGS).await;
+    check_runtime_detection([go.clone(), oxetcd_binary(), go], 1, COMPACT_HASH_CHECK_FLAGS).await;
 }
 
 #[tokio::test]
-async fn our_leader_finds_gos_rotten_data() {
+async fn oxetcd_leader_detects_corrupted_go_member() {
     let Some(go) = go() else { return };
-    is_found_while_it_runs([our_etcd(), go.clone(), our_etcd()], 1, EVERY_SECOND).await;
-    is_found_while_it_runs([our_etcd(), go, our_etcd()], 1, COMPACTIONS).await;
+    check_runtime_detection([oxetcd_binary(), go.clone(), oxetcd_binary()], 1, PERIODIC_CHECK_FLAGS).await;
+    check_runtime_detection([oxetcd_binary(), go, oxetcd_binary()], 1, COMPACT_HASH_CHECK_FLAGS).await;
 }
 
 #[tokio::test]
-async fn rotten_data_is_found_before_a_member_serves_again() {
-    let folder = TempDir::for_cluster("rotten-start");
+async fn initial_check_detects_corruption() {
+    let dir = TempDir::for_cluster("rotten-start");
     let check = ["--feature-gates=InitialCorruptCheck=true"];
-    let mut cluster = cluster(&folder, ours(), &check).await;
+    let mut cluster = start_cluster(&dir, ours(), &check).await;
     // An uncorrupted member passes the check and starts.
     let server = cluster.members.remove(0);
     let launch = server.launch().clone();
     server.stop();
-    cluster.members.insert(0, launch.try_start().unwrap_or_else(|refusal| panic!("{refusal}")));
-    let (_, launch) = rot(&mut cluster, 0).await;
-    let refusal = launch.try_start().expect_err("a corrupted member should fail to start");
-    assert!(refusal.log.contains("found data inconsistency with peers"), "{refusal}");
+    cluster.members.insert(0, launch.try_start().unwrap_or_else(|failure| panic!("{failure}")));
+    let (_, launch) = corrupt_member(&mut cluster, 0).await;
+    let failure = launch.try_start().expect_err("a corrupted member should fail to start");
+    assert!(failure.log.contains("found data inconsistency with peers"), "{failure}");
 }
 
 #[tokio::test]
 async fn initial_check_does_not_pass_without_comparing() {
-    let folder = TempDir::for_cluster("unchecked-start");
+    let dir = TempDir::for_cluster("unchecked-start");
     let check = ["--feature-gates=InitialCorruptCheck=true"];
-    let mut seats = Seats::found(&[our_etcd(), our_etcd()], folder.path(), &check);
-    seats.agree().await;
-    seats.stop(0);
-    seats.stop(1);
+    let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary()], dir.path(), &check);
+    cluster.assert_consistent().await;
+    cluster.stop(0);
+    cluster.stop(1);
     // A member serves its peers only after its own check, so at least the one that finishes first has compared nothing.
-    seats.start_these(&[0, 1]);
-    let logs = [0, 1].map(|n| seats.server(n).log());
+    cluster.start_members(&[0, 1]);
+    let logs = [0, 1].map(|n| cluster.server(n).log());
     let unchecked = logs.iter().find(|log| log.contains("initial corruption check was inconclusive"));
     assert!(unchecked.is_some_and(|log| !log.contains("checking passed")), "{logs:#?}");
 }
 
 #[tokio::test]
 async fn corrupted_leader_is_blamed_instead_of_a_follower() {
-    let folder = TempDir::for_cluster("corrupted-leader");
-    let mut cluster = cluster(&folder, ours(), &[]).await;
-    let (member, launch) = rot(&mut cluster, 0).await;
+    let dir = TempDir::for_cluster("corrupted-leader");
+    let mut cluster = start_cluster(&dir, ours(), &[]).await;
+    let (member, launch) = corrupt_member(&mut cluster, 0).await;
     // Only this member runs the check, and only while it leads.
-    cluster.members.push(launch.with_flags(EVERY_SECOND).try_start().unwrap_or_else(|refusal| panic!("{refusal}")));
-    let until = Instant::now() + Duration::from_secs(120);
+    cluster.members.push(launch.with_flags(PERIODIC_CHECK_FLAGS).try_start().unwrap_or_else(|failure| panic!("{failure}")));
+    let deadline = Instant::now() + Duration::from_secs(120);
     while status(&cluster.members[0]).await.errors.iter().all(|error| !error.contains("CORRUPT")) {
         for server in &cluster.members[..2] {
             let request = pb::MoveLeaderRequest { target_id: member };
             // Ignore errors, because only the current leader accepts MoveLeader.
-            let _moved = call::<pb::MoveLeaderResponse>(server, ask::MOVE_LEADER, &request).await;
+            let _moved = call::<pb::MoveLeaderResponse>(server, request::MOVE_LEADER, &request).await;
         }
-        assert!(Instant::now() < until, "no alarm:\n{}", cluster.members[2].log());
+        assert!(Instant::now() < deadline, "no alarm:\n{}", cluster.members[2].log());
     }
-    blamed(&cluster, member).await;
+    wait_for_corrupt_alarm(&cluster, member).await;
 }

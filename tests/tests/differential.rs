@@ -2,34 +2,34 @@
 //!
 //! Requires `OXETCD_REFERENCE` (see CONTRIBUTING.md), which `.ci/run` sets. Set `OXETCD_SEEDS=500` to run more random request sequences.
 
-use oxetcd_tests::conversations;
-use oxetcd_tests::places::{Reference, count, our_etcd};
-use oxetcd_tests::record::{Side, differences, hold};
+use oxetcd_tests::differential_tests;
+use oxetcd_tests::paths::{Reference, env_count, oxetcd_binary};
+use oxetcd_tests::record::{ScriptSession, differences, run_script};
 use oxetcd_tests::script;
 
-conversations! {
+differential_tests! {
     flags: &[];
-    keys => script::keys::talk,
-    transactions => script::transactions::talk,
-    leases => script::leases::talk,
-    watches => script::watches::talk,
-    maintenance => script::maintenance::talk,
-    concurrency => script::concurrency::talk,
-    refusals => script::refusals::talk,
-    transport => script::transport::talk,
+    keys => script::keys::run,
+    transactions => script::transactions::run,
+    leases => script::leases::run,
+    watches => script::watches::run,
+    maintenance => script::maintenance::run,
+    concurrency => script::concurrency::run,
+    refusals => script::invalid_requests::run,
+    transport => script::transport::run,
 }
 
 #[tokio::test]
 async fn generated_requests() {
     let Some(reference) = Reference::find() else { return };
-    let mut answers = 0;
-    for seed in 0..count("OXETCD_SEEDS", 4) {
-        let talk = async |side: &mut Side| script::random::talk(side, seed, 250, "3.7").await;
-        let theirs = hold(&reference.program("3.7", "etcd"), "random-go", &[], talk).await;
-        let ours = hold(&our_etcd(), "random-ours", &[], talk).await;
-        let text = differences(&theirs, &ours);
+    let mut responses = 0;
+    for seed in 0..env_count("OXETCD_SEEDS", 4) {
+        let talk = async |side: &mut ScriptSession| script::random::run(side, seed, 250, "3.7").await;
+        let go_result = run_script(&reference.program("3.7", "etcd"), "random-go", &[], talk).await;
+        let ours = run_script(&oxetcd_binary(), "random-ours", &[], talk).await;
+        let text = differences(&go_result, &ours);
         assert!(text.is_empty(), "seed {seed}: {text}");
-        answers += ours.len();
+        responses += ours.len();
     }
-    println!("generated requests: {answers} identical responses");
+    println!("generated requests: {responses} identical responses");
 }

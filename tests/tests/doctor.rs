@@ -3,11 +3,11 @@
 mod tools;
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_tests::ask as requests;
-use oxetcd_tests::certs::{Authority, Wish};
-use oxetcd_tests::cluster::{PATIENCE, Seats, with_learner};
+use oxetcd_tests::request as requests;
+use oxetcd_tests::certs::{TestCa, CertSpec};
+use oxetcd_tests::cluster::{CLUSTER_TIMEOUT, TestCluster, with_learner};
 use oxetcd_tests::net;
-use oxetcd_tests::places::{Reference, our_etcd};
+use oxetcd_tests::paths::{Reference, oxetcd_binary};
 use oxetcd_tests::process::{Launch, free_ports};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
@@ -17,41 +17,41 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tools::{HINT, ask, our_etcdctl, our_etcdutl, until, words};
+use tools::{HINT, run_tool, our_etcdctl, our_etcdutl, wait_until, split_args};
 
 /// A command timeout that is long enough to tolerate a stalled test machine.
-const PATIENT: &str = "--command-timeout=20s";
+const LONG_TIMEOUT: &str = "--command-timeout=20s";
 
 /// Runs `check doctor` and returns its JSON report and exit code.
-fn examine(folder: &Path, flags: &str) -> (Value, Option<i32>) {
-    let said = ask(&our_etcdctl(), folder, &[], &words(&format!("{flags} {PATIENT} check doctor -w json")), b"");
-    assert!(!said.err.contains(HINT), "check doctor should not print a hint in addition to its findings: {said:?}");
-    let seen: Value = serde_json::from_str(&said.out).unwrap_or_else(|e| panic!("{e}: {said:?}"));
-    let critical = seen["critical"].as_u64().expect("expected a JSON integer");
-    assert_eq!(said.code, Some(i32::from(critical > 0)), "{said:?}");
-    (seen, said.code)
+fn run_doctor(dir: &Path, flags: &str) -> (Value, Option<i32>) {
+    let output = run_tool(&our_etcdctl(), dir, &[], &split_args(&format!("{flags} {LONG_TIMEOUT} check doctor -w json")), b"");
+    assert!(!output.err.contains(HINT), "check doctor should not print a hint in addition to its findings: {output:?}");
+    let report: Value = serde_json::from_str(&output.out).unwrap_or_else(|e| panic!("{e}: {output:?}"));
+    let critical = report["critical"].as_u64().expect("expected a JSON integer");
+    assert_eq!(output.code, Some(i32::from(critical > 0)), "{output:?}");
+    (report, output.code)
 }
 
 /// Formats each finding as `severity check member`. Omits disk, network and lag findings, which depend on the machine.
-fn findings(seen: &Value) -> Vec<String> {
-    let all = seen["findings"].as_array().expect("findings").iter();
-    let told = all.filter(|finding| !matches!(finding["check"].as_str(), Some("disk" | "network" | "lag")));
+fn findings(report: &Value) -> Vec<String> {
+    let all = report["findings"].as_array().expect("expected a JSON array").iter();
+    let relevant = all.filter(|finding| !matches!(finding["check"].as_str(), Some("disk" | "network" | "lag")));
     let text = |finding: &Value, name: &str| finding[name].as_str().expect("expected a JSON string").to_owned();
-    told.map(|f| format!("{} {} {}", text(f, "severity"), text(f, "check"), text(f, "member"))).collect()
+    relevant.map(|f| format!("{} {} {}", text(f, "severity"), text(f, "check"), text(f, "member"))).collect()
 }
 
 /// Reruns `check doctor` until it reports exactly the expected findings. Retries are needed because a stall can briefly cost the cluster its leader, and the cluster version is set a few seconds after startup.
-fn assert_findings(folder: &Path, flags: &str, wanted: &[&str]) -> Value {
+fn assert_findings(dir: &Path, flags: &str, expected: &[&str]) -> Value {
     let mut last = Value::Null;
-    let seen = until_or(wanted, &mut last, || examine(folder, flags).0);
-    seen.unwrap_or_else(|| panic!("expected findings {wanted:?} with {flags}, got: {last:#}"))
+    let report = poll_findings(expected, &mut last, || run_doctor(dir, flags).0);
+    report.unwrap_or_else(|| panic!("expected findings {expected:?} with {flags}, got: {last:#}"))
 }
 
-fn until_or(wanted: &[&str], last: &mut Value, mut look: impl FnMut() -> Value) -> Option<Value> {
-    let end = Instant::now() + PATIENCE;
-    while Instant::now() < end {
-        *last = look();
-        if findings(last) == wanted {
+fn poll_findings(expected: &[&str], last: &mut Value, mut poll: impl FnMut() -> Value) -> Option<Value> {
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
+    while Instant::now() < deadline {
+        *last = poll();
+        if findings(last) == expected {
             return Some(last.clone());
         }
         println!("retrying; current findings: {:?}", findings(last));
@@ -61,222 +61,222 @@ fn until_or(wanted: &[&str], last: &mut Value, mut look: impl FnMut() -> Value) 
 }
 
 fn programs() -> Vec<PathBuf> {
-    let gos = Reference::find().map(|reference| reference.program("3.7", "etcd"));
-    [our_etcd()].into_iter().chain(gos).collect()
+    let go = Reference::find().map(|reference| reference.program("3.7", "etcd"));
+    [oxetcd_binary()].into_iter().chain(go).collect()
 }
 
 #[test]
-fn a_healthy_cluster_is_told_from_one_with_a_dead_member_and_one_without_quorum() {
-    for (program, has_users) in programs().iter().flat_map(|program| [(program, false), (program, true)]) {
+fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
+    for (program, auth_enabled) in programs().iter().flat_map(|program| [(program, false), (program, true)]) {
         net::run(None, async {
-            let folder = TempDir::for_cluster("doctor");
-            let mut seats = Seats::found(&vec![program.clone(); 3], folder.path(), &[]);
-            seats.agree().await;
+            let dir = TempDir::for_cluster("doctor");
+            let mut cluster = TestCluster::bootstrap(&vec![program.clone(); 3], dir.path(), &[]);
+            cluster.assert_consistent().await;
             // One endpoint is enough, because `check doctor` finds the others in the member list.
-            let mut flags = format!("--endpoints={}", seats.url(0));
-            if has_users {
+            let mut flags = format!("--endpoints={}", cluster.url(0));
+            if auth_enabled {
                 for line in ["user add root:secret", "auth enable"] {
-                    done(folder.path(), &format!("{flags} {PATIENT} {line}"));
+                    etcdctl_ok(dir.path(), &format!("{flags} {LONG_TIMEOUT} {line}"));
                 }
                 flags += " --user=root:secret";
             }
-            let seen = assert_findings(folder.path(), &flags, &[]);
-            let members = seen["members"].as_array().expect("members");
+            let report = assert_findings(dir.path(), &flags, &[]);
+            let members = report["members"].as_array().expect("expected a JSON array");
             assert_eq!(members.len(), 3);
             for member in members {
                 assert_eq!(member["answers"], true, "{member}");
-                assert_eq!(member["hash"], members[0]["hash"], "{seen:#}");
+                assert_eq!(member["hash"], members[0]["hash"], "{report:#}");
                 assert_eq!(member["version"], "3.7.5");
                 assert!(member["clockOffsetSeconds"].is_number() && member["roundTripSeconds"].is_number(), "{member}");
             }
-            let line = words(&format!("{flags} {PATIENT} check doctor"));
-            let said = ask(&our_etcdctl(), folder.path(), &[], &line, b"");
-            assert_eq!(said.out.matches(": follower, version 3.7.5").count(), 2, "{said:?}");
+            let line = split_args(&format!("{flags} {LONG_TIMEOUT} check doctor"));
+            let output = run_tool(&our_etcdctl(), dir.path(), &[], &line, b"");
+            assert_eq!(output.out.matches(": follower, version 3.7.5").count(), 2, "{output:?}");
 
-            seats.kill(2);
-            let seen = assert_findings(folder.path(), &flags, &["critical unreachable m3"]);
-            let dead = seats.url(2);
-            let found = seen["findings"].as_array().expect("findings").iter().find(|f| f["check"] == "unreachable");
+            cluster.kill(2);
+            let report = assert_findings(dir.path(), &flags, &["critical unreachable m3"]);
+            let dead = cluster.url(2);
+            let found = report["findings"].as_array().expect("expected a JSON array").iter().find(|f| f["check"] == "unreachable");
             let found = found.expect("expected an `unreachable` finding")["found"].as_str().expect("expected a JSON string").to_owned();
             assert_eq!(found, format!("{dead} is unreachable: connection refused"));
-            seats.kill(1);
+            cluster.kill(1);
             let all = ["critical quorum ", "critical unreachable m2", "critical unreachable m3"];
             // With auth enabled, only the lost quorum is reported: listing members requires a login, and a login requires a leader.
-            assert_findings(folder.path(), &flags, &all[..if has_users { 1 } else { 3 }]);
-            let all = flags.replace(&seats.url(0), &seats.urls().join(","));
-            let seen = examine(folder.path(), &all).0;
-            assert!(findings(&seen).contains(&"critical quorum ".to_owned()), "{seen:#}");
-            let line = words(&format!("{all} endpoint health -w json"));
-            let health = ask(&our_etcdctl(), folder.path(), &[], &line, b"");
+            assert_findings(dir.path(), &flags, &all[..if auth_enabled { 1 } else { 3 }]);
+            let all = flags.replace(&cluster.url(0), &cluster.urls().join(","));
+            let report = run_doctor(dir.path(), &all).0;
+            assert!(findings(&report).contains(&"critical quorum ".to_owned()), "{report:#}");
+            let line = split_args(&format!("{all} endpoint health -w json"));
+            let health = run_tool(&our_etcdctl(), dir.path(), &[], &line, b"");
             assert!(health.code == Some(1) && health.out.contains(r#""health":false"#), "{health:?}");
         });
     }
 }
 
-fn done(folder: &Path, line: &str) {
-    let said = ask(&our_etcdctl(), folder, &[], &words(line), b"");
-    assert_eq!(said.code, Some(0), "{line}: {said:?}");
+fn etcdctl_ok(dir: &Path, line: &str) {
+    let output = run_tool(&our_etcdctl(), dir, &[], &split_args(line), b"");
+    assert_eq!(output.code, Some(0), "{line}: {output:?}");
 }
 
 #[test]
-fn members_of_an_even_cluster_with_a_learner_and_one_that_never_started_are_found() {
+fn doctor_reports_even_size_and_unstarted_member() {
     net::run(None, async {
-        let folder = TempDir::for_cluster("doctor-even");
-        let seats = Seats::found(&[our_etcd(), our_etcd()], folder.path(), &[]);
-        let flags = format!("--endpoints={}", seats.urls().join(","));
-        assert_findings(folder.path(), &flags, &["warning size "]);
-        let (wire, port) = (Wire::connect(&seats.url(0)).await, free_ports().0);
+        let dir = TempDir::for_cluster("doctor-even");
+        let cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
+        let flags = format!("--endpoints={}", cluster.urls().join(","));
+        assert_findings(dir.path(), &flags, &["warning size "]);
+        let (client, port) = (Wire::connect(&cluster.url(0)).await, free_ports().0);
         let request = pb::MemberAddRequest { peer_ur_ls: vec![format!("http://127.0.0.1:{port}")], is_learner: true };
         // MemberAdd is rejected until the peers have been connected for 5 s.
         let added = async {
             loop {
-                let added: Result<pb::MemberAddResponse, _> = wire.unary(requests::MEMBER_ADD, &request).await;
+                let added: Result<pb::MemberAddResponse, _> = client.unary(requests::MEMBER_ADD, &request).await;
                 if added.is_ok() {
                     break;
                 }
             }
         };
         tokio::time::timeout(Duration::from_secs(120), added).await.expect("failed to add the learner");
-        let seen = examine(folder.path(), &flags).0;
-        let all = findings(&seen);
-        assert!(all.iter().any(|finding| finding.starts_with("critical unstarted ")), "{seen:#}");
-        assert!(all.contains(&"warning size ".to_owned()), "a learner must not count as a voter: {seen:#}");
+        let report = run_doctor(dir.path(), &flags).0;
+        let all = findings(&report);
+        assert!(all.iter().any(|finding| finding.starts_with("critical unstarted ")), "{report:#}");
+        assert!(all.contains(&"warning size ".to_owned()), "a learner must not count as a voter: {report:#}");
     });
 }
 
 #[test]
-fn members_restored_without_their_names_are_found() {
-    let folder = TempDir::new("doctor-restored");
-    let source = Launch::new(&our_etcd(), &folder.join("source")).start();
-    done(folder.path(), &format!("--endpoints={} {PATIENT} snapshot save backup.db", source.client_url()));
+fn doctor_reports_duplicate_member_ids_after_restore() {
+    let dir = TempDir::new("doctor-restored");
+    let source = Launch::new(&oxetcd_binary(), &dir.join("source")).start();
+    etcdctl_ok(dir.path(), &format!("--endpoints={} {LONG_TIMEOUT} snapshot save backup.db", source.client_url()));
     let servers = ["m1", "m2", "m3"].map(|name| {
-        let restore = words(&format!("snapshot restore backup.db --data-dir {name}"));
-        assert_eq!(ask(&our_etcdutl(), folder.path(), &[], &restore, b"").code, Some(0));
-        Launch::new(&our_etcd(), &folder.join(name)).start()
+        let restore = split_args(&format!("snapshot restore backup.db --data-dir {name}"));
+        assert_eq!(run_tool(&our_etcdutl(), dir.path(), &[], &restore, b"").code, Some(0));
+        Launch::new(&oxetcd_binary(), &dir.join(name)).start()
     });
     let flags = format!("--endpoints={}", servers.each_ref().map(|server| server.client_url()).join(","));
-    let seen = assert_findings(folder.path(), &flags, &["critical duplicate-id ", "note size "]);
-    assert_eq!(seen["members"].as_array().expect("members").len(), 3, "{seen:#}");
+    let report = assert_findings(dir.path(), &flags, &["critical duplicate-id ", "note size "]);
+    assert_eq!(report["members"].as_array().expect("expected a JSON array").len(), 3, "{report:#}");
     // Two addresses of the same server must not be reported as duplicate member IDs.
     let flags = format!("--endpoints={},localhost:{}", source.client_url(), source.launch().client_port);
-    assert_findings(folder.path(), &flags, &["note size "]);
+    assert_findings(dir.path(), &flags, &["note size "]);
 }
 
 #[test]
-fn stale_member_listed_first_does_not_speak_for_the_cluster() {
+fn doctor_ignores_member_list_of_stale_first_endpoint() {
     net::run(None, async {
-        let folder = TempDir::for_cluster("doctor-stale");
-        let mut seats = Seats::found(&[our_etcd(), our_etcd(), our_etcd()], folder.path(), &[]);
-        seats.agree().await;
-        let stale = seats.url(0);
+        let dir = TempDir::for_cluster("doctor-stale");
+        let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
+        cluster.assert_consistent().await;
+        let stale = cluster.url(0);
         // m1 is cut off and keeps the old member list, while m2 goes on as a cluster of one on other ports.
-        seats.kill(2);
-        seats.stop(1);
-        let moved = Launch::new(&our_etcd(), &seats.launch(1).data_dir.clone());
+        cluster.kill(2);
+        cluster.stop(1);
+        let moved = Launch::new(&oxetcd_binary(), &cluster.launch(1).data_dir.clone());
         let current = moved.with_flags(&["--force-new-cluster"]).start();
         let flags = format!("--endpoints={stale},{}", current.client_url());
-        let seen = assert_findings(folder.path(), &flags, &[&format!("critical unlisted {stale}"), "note size "]);
-        assert!(!seen.to_string().contains("etcdutl recover"), "{seen:#}");
+        let report = assert_findings(dir.path(), &flags, &[&format!("critical unlisted {stale}"), "note size "]);
+        assert!(!report.to_string().contains("etcdutl recover"), "{report:#}");
     });
 }
 
 #[test]
 fn only_the_diverged_member_is_blamed() {
     net::run(None, async {
-        let folder = TempDir::for_cluster("doctor-diverged");
-        let mut seats = Seats::found(&[our_etcd(), our_etcd(), our_etcd()], folder.path(), &[]);
-        seats.put_soon(0, "planted-key").await;
-        seats.agree().await;
-        seats.stop(1);
-        let db = seats.launch(1).data_dir.join("member/snap/db");
+        let dir = TempDir::for_cluster("doctor-diverged");
+        let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
+        cluster.put_with_retry(0, "planted-key").await;
+        cluster.assert_consistent().await;
+        cluster.stop(1);
+        let db = cluster.launch(1).data_dir.join("member/snap/db");
         let mut bytes = std::fs::read(&db).expect("failed to read the file");
         while let Some(at) = bytes.windows(11).position(|window| window == b"planted-key") {
             bytes[at] = b'P';
         }
         std::fs::write(&db, bytes).expect("failed to write the file");
-        seats.start(1);
-        assert_findings(folder.path(), &format!("--endpoints={}", seats.url(0)), &["critical hash m2"]);
+        cluster.start(1);
+        assert_findings(dir.path(), &format!("--endpoints={}", cluster.url(0)), &["critical hash m2"]);
     });
 }
 
 #[test]
-fn a_learner_is_noted() {
+fn doctor_reports_learner() {
     net::run(None, async {
-        let folder = TempDir::for_cluster("doctor-learner");
-        let (voter, learner) = with_learner(&our_etcd(), folder.path()).await;
-        let seen = assert_findings(
-            folder.path(),
+        let dir = TempDir::for_cluster("doctor-learner");
+        let (voter, learner) = with_learner(&oxetcd_binary(), dir.path()).await;
+        let report = assert_findings(
+            dir.path(),
             &format!("--endpoints={}", voter.client_url()),
             &["note learner learner", "note size "],
         );
-        assert_eq!(seen["members"][1]["learner"], true, "{seen:#}");
+        assert_eq!(report["members"][1]["learner"], true, "{report:#}");
         learner.kill();
     });
 }
 
 #[test]
-fn a_certificate_that_ends_soon_and_a_member_that_nobody_reaches_are_found() {
-    let folder = TempDir::new("doctor-tls");
-    let ca = Authority::new(folder.path(), "ca");
+fn doctor_reports_expiring_certificate_and_unreachable_member() {
+    let dir = TempDir::new("doctor-tls");
+    let ca = TestCa::new(dir.path(), "ca");
     let flags = format!("--cacert={}", ca.file());
-    for (days, wanted) in [
+    for (days, expected) in [
         (10, vec!["warning certificate default", "note size "]),
         (2, vec!["critical certificate default", "note size "]),
         (100, vec!["note size "]),
     ] {
-        let wish = Wish { days: Some((-1, days)), ..Wish::both("server", "etcd", &["127.0.0.1"]) };
-        let pair = ca.issue(&wish).flags("cert-file", "key-file");
-        let launch = Launch::new(&our_etcd(), &folder.join(&format!("data{days}"))).with_tls(true, false);
+        let spec = CertSpec { days: Some((-1, days)), ..CertSpec::both("server", "etcd", &["127.0.0.1"]) };
+        let pair = ca.issue(&spec).flags("cert-file", "key-file");
+        let launch = Launch::new(&oxetcd_binary(), &dir.join(&format!("data{days}"))).with_tls(true, false);
         let server = launch.with_flags(&[pair[0].as_str(), pair[1].as_str()]).start();
-        let seen = assert_findings(folder.path(), &format!("{flags} --endpoints={}", server.client_url()), &wanted);
-        let left = seen["members"][0]["certificateDays"].as_i64().expect("expected a JSON integer");
-        assert!((days - 1..=days).contains(&left), "{seen:#}");
+        let report = assert_findings(dir.path(), &format!("{flags} --endpoints={}", server.client_url()), &expected);
+        let days_left = report["members"][0]["certificateDays"].as_i64().expect("expected a JSON integer");
+        assert!((days - 1..=days).contains(&days_left), "{report:#}");
     }
     let dead = free_ports().0;
-    let seen = assert_findings(
-        folder.path(),
+    let report = assert_findings(
+        dir.path(),
         &format!("--endpoints=127.0.0.1:{dead}"),
         &["critical unreachable ", &format!("critical unreachable 127.0.0.1:{dead}")],
     );
-    assert_eq!(seen["members"][0]["answers"], false);
+    assert_eq!(report["members"][0]["answers"], false);
 }
 
 #[test]
-fn a_small_quota_is_found_before_and_after_it_is_reached() {
-    let folder = TempDir::new("doctor-quota");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&["--quota-backend-bytes=500000"]).start();
+fn doctor_warns_before_quota_is_reached_and_reports_alarm() {
+    let dir = TempDir::new("doctor-quota");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--quota-backend-bytes=500000"]).start();
     let flags = format!("--endpoints={}", server.client_url());
     let value = vec![b'v'; 20_000];
     let mut warned = false;
-    until("a full database", || {
-        let said = ask(&our_etcdctl(), folder.path(), &[], &words(&format!("{flags} {PATIENT} put filler")), &value);
-        let all = findings(&examine(folder.path(), &flags).0);
+    wait_until("a full database", || {
+        let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&format!("{flags} {LONG_TIMEOUT} put filler")), &value);
+        let all = findings(&run_doctor(dir.path(), &flags).0);
         warned |=
             all.contains(&"warning quota default".to_owned()) || all.contains(&"critical quota default".to_owned());
-        assert!(said.code == Some(0) || said.err.contains("database space exceeded"), "{said:?}");
-        (said.code != Some(0)).then_some(())
+        assert!(output.code == Some(0) || output.err.contains("database space exceeded"), "{output:?}");
+        (output.code != Some(0)).then_some(())
     });
     assert!(warned, "check doctor should warn before the quota is reached");
-    let seen = examine(folder.path(), &flags).0;
-    assert!(findings(&seen).contains(&"critical alarm default".to_owned()), "{seen:#}");
+    let report = run_doctor(dir.path(), &flags).0;
+    assert!(findings(&report).contains(&"critical alarm default".to_owned()), "{report:#}");
 }
 
 #[test]
-fn top_shows_each_member_once_where_there_is_no_terminal() {
+fn top_prints_one_plain_frame_without_terminal() {
     net::run(None, async {
-        let folder = TempDir::for_cluster("top");
-        let mut seats = Seats::found(&[our_etcd(), our_etcd(), our_etcd()], folder.path(), &[]);
-        seats.agree().await;
-        let leader = seats.leader().await;
-        seats.kill((leader + 1) % 3);
-        let leader = format!("m{}", seats.leader().await + 1);
-        let line = words(&format!("--endpoints={} {PATIENT} top --once", seats.urls().join(",")));
-        let shown = until("two responding members", || {
-            let said = ask(&our_etcdctl(), folder.path(), &[], &line, b"");
-            let head = said.out.lines().next().unwrap_or_default().to_owned();
-            let is_so = head.starts_with(&format!("3 members, 2 reachable; leader: {leader}, term "))
+        let dir = TempDir::for_cluster("top");
+        let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
+        cluster.assert_consistent().await;
+        let leader = cluster.leader().await;
+        cluster.kill((leader + 1) % 3);
+        let leader = format!("m{}", cluster.leader().await + 1);
+        let line = split_args(&format!("--endpoints={} {LONG_TIMEOUT} top --once", cluster.urls().join(",")));
+        let shown = wait_until("two responding members", || {
+            let output = run_tool(&our_etcdctl(), dir.path(), &[], &line, b"");
+            let head = output.out.lines().next().unwrap_or_default().to_owned();
+            let matches = head.starts_with(&format!("3 members, 2 reachable; leader: {leader}, term "))
                 && head.ends_with("leases: 0");
-            is_so.then_some(said)
+            matches.then_some(output)
         });
         assert_eq!((shown.code, shown.err.as_str()), (Some(0), ""), "{shown:?}");
         assert!(!shown.out.contains('\x1b'), "the output should have no escape sequences: {shown:?}");
@@ -290,14 +290,14 @@ fn top_shows_each_member_once_where_there_is_no_terminal() {
 
 /// Runs `top` in a pseudo-terminal created by `script` and quits it by sending `q`.
 #[test]
-fn top_on_a_terminal_ends_with_q_and_leaves_the_screen_as_it_was() {
-    let folder = TempDir::new("top-terminal");
-    let is_there = Command::new("script").arg("--version").output().is_ok();
-    if !is_there {
+fn top_quits_on_q_and_restores_terminal() {
+    let dir = TempDir::new("top-terminal");
+    let has_script = Command::new("script").arg("--version").output().is_ok();
+    if !has_script {
         oxetcd_tests::skipped!("`script` is not installed; it is needed to create a pseudo-terminal");
         return;
     }
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let line = format!("{} --endpoints={} top --interval=1h; stty -a", our_etcdctl().display(), server.client_url());
     let mut child = Command::new("script")
         .args(["-qefc", &line, "/dev/null"])
@@ -306,18 +306,18 @@ fn top_on_a_terminal_ends_with_q_and_leaves_the_screen_as_it_was() {
         .spawn()
         .expect("failed to run the command");
     let (mut screen, shown) = (child.stdout.take().expect("stdio should be piped"), Arc::new(Mutex::new(Vec::new())));
-    let seen = shown.clone();
+    let buffer = shown.clone();
     let reader = std::thread::spawn(move || {
-        let mut piece = [0; 4096];
-        while let Ok(read @ 1..) = screen.read(&mut piece) {
-            seen.lock().expect("the mutex is poisoned").extend_from_slice(&piece[..read]);
+        let mut chunk = [0; 4096];
+        while let Ok(read @ 1..) = screen.read(&mut chunk) {
+            buffer.lock().expect("the mutex is poisoned").extend_from_slice(&chunk[..read]);
         }
     });
     let text = || oxetcd_tests::process::text(&shown.lock().expect("the mutex is poisoned"));
-    until("a frame", || text().contains("q: quit").then_some(()));
+    wait_until("a frame", || text().contains("q: quit").then_some(()));
     let mut keyboard = child.stdin.take().expect("stdio should be piped");
     keyboard.write_all(b"q").expect("write failed");
-    let status = until("top to exit", || child.try_wait().expect("failed to wait for the process"));
+    let status = wait_until("top to exit", || child.try_wait().expect("failed to wait for the process"));
     drop(keyboard);
     reader.join().expect("the thread panicked");
     let out = text();
@@ -330,10 +330,10 @@ fn top_on_a_terminal_ends_with_q_and_leaves_the_screen_as_it_was() {
 }
 
 #[test]
-fn the_doctors_wrong_formats_and_arguments_are_refused() {
-    let folder = TempDir::new("doctor-formats");
+fn doctor_rejects_invalid_formats_and_arguments() {
+    let dir = TempDir::new("doctor-formats");
     for (line, code) in [("check doctor -w table", 4), ("check doctor now", 128)] {
-        let said = ask(&our_etcdctl(), folder.path(), &[], &words(line), b"");
-        assert_eq!(said.code, Some(code), "{said:?}");
+        let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args(line), b"");
+        assert_eq!(output.code, Some(code), "{output:?}");
     }
 }

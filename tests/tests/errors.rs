@@ -1,6 +1,6 @@
 //! Checks that docs/errors.md documents every API error and every fatal server error.
 
-use oxetcd_tests::places::{read_source, source};
+use oxetcd_tests::paths::{read_source, source};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ const PAGE: &str = "docs/errors.md";
 /// Crates whose fatal errors reach an operator.
 const CRATES: [&str; 5] = ["etcd", "server", "store", "wal", "bolt"];
 /// Source directories with startup errors caused by invalid configuration.
-const REFUSALS: [&str; 2] = ["crates/etcd/src/driver/join", "crates/etcd/src/config"];
+const STARTUP_ERRORS: [&str; 2] = ["crates/etcd/src/driver/join", "crates/etcd/src/config"];
 /// Source files of the URL parser, whose errors also abort startup.
 const URLS: [&str; 2] = ["crates/go/src/url.rs", "crates/go/src/member_url.rs"];
 /// Source directory of the logging setup, whose errors also abort startup.
@@ -57,11 +57,11 @@ fn literal(rest: &str) -> Option<String> {
 
 /// Returns the string literals that follow any of `calls`, skipping a `format!(` or formatter argument in between.
 fn literals(code: &str, calls: &[&str]) -> Vec<String> {
-    let behind = |call: &&str| {
+    let offsets_after = |call: &&str| {
         let call = (*call).to_owned();
         code.match_indices(&call).map(|(at, _)| at + call.len()).collect::<Vec<_>>()
     };
-    let found = calls.iter().flat_map(behind).filter_map(|at| {
+    let found = calls.iter().flat_map(offsets_after).filter_map(|at| {
         let rest = code[at..].trim_start();
         let rest = rest.strip_prefix("format!(").or_else(|| rest.strip_prefix("f,")).unwrap_or(rest);
         literal(rest.trim_start())
@@ -70,9 +70,9 @@ fn literals(code: &str, calls: &[&str]) -> Vec<String> {
     found.filter(|text| text.chars().any(char::is_alphabetic)).collect()
 }
 
-fn rust_files(folder: &Path) -> Vec<PathBuf> {
+fn rust_files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).expect("failed to list the directory") {
+    for entry in std::fs::read_dir(dir).expect("failed to list the directory") {
         let path = entry.expect("failed to read a directory entry").path();
         match path.is_dir() {
             true => found.extend(rust_files(&path)),
@@ -89,9 +89,9 @@ fn code(text: &str) -> &str {
 }
 
 /// Returns the string literals that follow any of `calls` in all Rust files under a directory.
-fn literals_below(folder: &str, calls: &[&str]) -> Vec<String> {
+fn literals_below(dir: &str, calls: &[&str]) -> Vec<String> {
     let read = |path: PathBuf| std::fs::read_to_string(path).expect("failed to read the file");
-    rust_files(&source(folder)).into_iter().map(read).flat_map(|text| literals(code(&text), calls)).collect()
+    rust_files(&source(dir)).into_iter().map(read).flat_map(|text| literals(code(&text), calls)).collect()
 }
 
 fn fatal_texts() -> BTreeSet<String> {
@@ -100,7 +100,7 @@ fn fatal_texts() -> BTreeSet<String> {
         texts.extend(literals_below(&format!("crates/{name}/src"), &["Fatal::new(", "Error::Fatal("]));
     }
     let joining = source("crates/etcd/src/driver/join.rs");
-    for path in REFUSALS.iter().flat_map(|folder| rust_files(&source(folder))).chain([joining]).chain(URLS.map(source))
+    for path in STARTUP_ERRORS.iter().flat_map(|dir| rust_files(&source(dir))).chain([joining]).chain(URLS.map(source))
     {
         let text = std::fs::read_to_string(&path).expect("failed to read the file");
         let is_tests = path.ends_with("tests.rs");
@@ -154,7 +154,7 @@ fn missing<'a>(page: &str, texts: impl IntoIterator<Item = &'a str>) -> Vec<Stri
 }
 
 #[test]
-fn the_page_has_every_answer_of_the_table_with_its_code() {
+fn api_errors_are_documented_with_their_codes() {
     let page = read_source(PAGE);
     for error in api::error::Error::TABLE {
         let row = format!("| `{error}` | {:?} |", error.code());
@@ -163,14 +163,14 @@ fn the_page_has_every_answer_of_the_table_with_its_code() {
 }
 
 #[test]
-fn the_page_has_what_is_answered_besides_the_table() {
+fn errors_outside_the_api_table_are_documented() {
     let list = read_source("tests/testdata/errors.txt");
     let missing = missing(&read_source(PAGE), list.lines().filter(|line| !line.starts_with('#')));
     assert!(missing.is_empty(), "{PAGE} lacks {missing:#?}");
 }
 
 #[test]
-fn the_page_has_everything_that_ends_a_server() {
+fn fatal_server_errors_are_documented() {
     let texts = fatal_texts();
     assert!(texts.len() > 50, "found too few messages; update this test's source patterns: {texts:?}");
     let missing = missing(&read_source(PAGE), texts.iter().map(String::as_str));
@@ -179,9 +179,9 @@ fn the_page_has_everything_that_ends_a_server() {
 
 /// Proxy errors are matched by prefix, because one table cell may list several messages.
 #[test]
-fn the_page_has_everything_that_ends_a_proxy() {
+fn fatal_proxy_errors_are_documented() {
     let page = read_source(PAGE);
-    let texts = PROXIES.iter().flat_map(|folder| literals_below(folder, &["told(", "said(", "fatal("]));
+    let texts = PROXIES.iter().flat_map(|dir| literals_below(dir, &["told(", "said(", "fatal("]));
     let texts: BTreeSet<String> = texts.collect();
     assert!(texts.len() > 8, "found too few messages; update this test's source patterns: {texts:?}");
     let missing: Vec<_> = texts.iter().filter(|text| !page.contains(&format!("`{}", text.trim_end()))).collect();
@@ -198,24 +198,24 @@ fn cells(row: &str) -> Vec<&str> {
 }
 
 #[test]
-fn every_text_of_the_page_has_its_cause_and_its_cure() {
+fn documented_errors_have_cause_and_remedy() {
     let page = read_source(PAGE);
     let mut columns = 0;
-    let mut poor = Vec::new();
+    let mut incomplete = Vec::new();
     for line in page.lines() {
         let row = if line.starts_with('|') { cells(line) } else { Vec::new() };
         // A table's header row determines its column count.
         columns = if columns == 0 || row.is_empty() { row.len() } else { columns };
         if row.len() != columns || row.iter().any(|cell| cell.is_empty()) {
-            poor.push(line);
+            incomplete.push(line);
         }
     }
-    assert!(poor.is_empty(), "{PAGE} has rows with empty or missing cells: {poor:#?}");
+    assert!(incomplete.is_empty(), "{PAGE} has rows with empty or missing cells: {incomplete:#?}");
     assert_eq!(cells("| a | b \\| c | |"), ["a", "b \\| c", ""]);
 }
 
 #[test]
-fn texts_are_read_as_users_read_them() {
+fn literal_parser_handles_escapes_and_placeholders() {
     let code = "Fatal::new(format!(\n  \"a {x} \\\n   b {{c}} {}\"\n)); Fatal::new(\"d \\\"e\\\"\"); Fatal::new(why)";
     assert_eq!(literals(code, &["Fatal::new("]), ["a … b {c} …", "d \"e\""]);
     assert_eq!(missing("| `one` | two |", ["one", "two"]), ["two"]);

@@ -3,118 +3,118 @@
 mod tools;
 
 use oxetcd_tests::cluster::Cluster;
-use oxetcd_tests::places::{Reference, our_etcd};
+use oxetcd_tests::paths::{Reference, oxetcd_binary};
 use oxetcd_tests::process::{Launch, Server};
 use oxetcd_tests::temp::TempDir;
 use std::path::PathBuf;
-use tools::{Running, Said, ask, insist, our_etcdctl, plain, until, words};
+use tools::{RunningTool, ToolOutput, run_tool, retry_on_election, our_etcdctl, mask_output, wait_until, split_args};
 
 /// An etcdctl binary and the server that it mirrors to.
-struct Side {
+struct Mirror {
     tool: PathBuf,
     destination: Server,
 }
 
 struct Mirrors {
-    sides: [Side; 2],
+    sides: [Mirror; 2],
     source: Cluster,
     go: PathBuf,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Mirrors {
     fn new() -> Option<Mirrors> {
         let reference = Reference::find()?;
-        let folder = TempDir::for_cluster("mirror");
+        let dir = TempDir::for_cluster("mirror");
         let go = reference.program("3.7", "etcdctl");
-        let members = folder.join("members");
+        let members = dir.join("members");
         std::fs::create_dir(&members).expect("failed to create the directory");
-        let source = Cluster::found(&reference.program("3.7", "etcd"), &members, 3);
-        let side = |tool: PathBuf, name: &str| Side {
+        let source = Cluster::bootstrap(&reference.program("3.7", "etcd"), &members, 3);
+        let side = |tool: PathBuf, name: &str| Mirror {
             tool,
-            destination: Launch::new(&our_etcd(), &folder.join(name)).start(),
+            destination: Launch::new(&oxetcd_binary(), &dir.join(name)).start(),
         };
         let sides = [side(go.clone(), "go"), side(our_etcdctl(), "ours")];
-        Some(Mirrors { sides, source, go, folder })
+        Some(Mirrors { sides, source, go, dir })
     }
 
     /// Runs Go etcdctl against `endpoint`, asserts success and returns its stdout.
-    fn at(&self, endpoint: &str, line: &str, input: &str) -> String {
+    fn run_at(&self, endpoint: &str, line: &str, input: &str) -> String {
         let line = format!("--endpoints={endpoint} {line}");
-        let said = insist(|| ask(&self.go, self.folder.path(), &[], &words(&line), input.as_bytes()));
-        assert_eq!(said.code, Some(0), "{line}: {said:?}");
-        said.out
+        let output = retry_on_election(|| run_tool(&self.go, self.dir.path(), &[], &split_args(&line), input.as_bytes()));
+        assert_eq!(output.code, Some(0), "{line}: {output:?}");
+        output.out
     }
 
     /// Runs mutating commands against the source cluster.
     fn change(&self, lines: &[&str]) {
-        lines.iter().for_each(|line| drop(self.at(&self.source.endpoints(), line, "")));
+        lines.iter().for_each(|line| drop(self.run_at(&self.source.endpoints(), line, "")));
     }
 
     /// Returns all keys of a destination server, with values and revisions, as JSON.
-    fn copied(&self, side: &Side) -> String {
-        plain(&self.at(&side.destination.client_address(), "get '' --prefix -w json", ""), &[])
+    fn copied(&self, side: &Mirror) -> String {
+        mask_output(&self.run_at(&side.destination.client_address(), "get '' --prefix -w json", ""), &[])
     }
 
     /// Waits until both destinations have the key.
     fn wait_for(&self, key: &str) {
         for side in &self.sides {
             let endpoint = side.destination.client_address();
-            until(key, || (!self.at(&endpoint, &format!("get {key}"), "").is_empty()).then_some(()));
+            wait_until(key, || (!self.run_at(&endpoint, &format!("get {key}"), "").is_empty()).then_some(()));
         }
     }
 
     /// Runs both mirrors, applies `changes` to the source and compares the destinations. The destination key `first` marks the end of the initial sync, and `last` marks the final change.
     fn compare(&self, flags: &str, first: Option<&str>, changes: &[&str], last: &str) {
-        self.compare_lines([flags, flags], first, changes, last);
+        self.compare_with_flags([flags, flags], first, changes, last);
     }
 
     /// Like `compare`, but with separate flags for Go etcdctl (first) and oxetcd's etcdctl (second).
-    fn compare_lines(&self, flags: [&str; 2], first: Option<&str>, changes: &[&str], last: &str) {
+    fn compare_with_flags(&self, flags: [&str; 2], first: Option<&str>, changes: &[&str], last: &str) {
         let source = self.source.endpoints();
         let running = [0, 1].map(|n| {
             let (side, flags) = (&self.sides[n], flags[n]);
             let line = format!("make-mirror {flags} {}", side.destination.client_address());
-            Running::start(&side.tool, &source, &line)
+            RunningTool::start(&side.tool, &source, &line)
         });
         first.iter().for_each(|key| self.wait_for(key));
         self.change(changes);
         self.wait_for(last);
-        let [theirs, ours] = self.sides.each_ref().map(|side| self.copied(side));
+        let [go_result, ours] = self.sides.each_ref().map(|side| self.copied(side));
         assert!(ours.contains("\"kvs\""), "{ours}");
-        assert_eq!(theirs, ours, "make-mirror {flags:?}");
+        assert_eq!(go_result, ours, "make-mirror {flags:?}");
         // SIGINT kills both tools, so neither has an exit code.
-        assert_eq!(running.map(Running::interrupt), [None, None], "make-mirror {flags:?}");
+        assert_eq!(running.map(RunningTool::interrupt), [None, None], "make-mirror {flags:?}");
         for side in &self.sides {
-            self.at(&side.destination.client_address(), "del '' --prefix", "");
+            self.run_at(&side.destination.client_address(), "del '' --prefix", "");
         }
     }
 
     /// Asserts that a command fails with the same output from both tools.
-    fn failing(&self, line: &str) {
-        let [theirs, ours] = self.sides.each_ref().map(|side| {
+    fn compare_failure(&self, line: &str) {
+        let [go_result, ours] = self.sides.each_ref().map(|side| {
             let endpoint = side.destination.client_address();
             let line = format!("--endpoints={} {}", self.source.endpoints(), line.replace("DESTINATION", &endpoint));
-            let said = ask(&side.tool, self.folder.path(), &[], &words(&line), b"");
-            Said { err: plain(&said.err, &[(endpoint, "DESTINATION")]), ..said }
+            let output = run_tool(&side.tool, self.dir.path(), &[], &split_args(&line), b"");
+            ToolOutput { err: mask_output(&output.err, &[(endpoint, "DESTINATION")]), ..output }
         });
-        assert_eq!(theirs, ours, "{line}");
+        assert_eq!(go_result, ours, "{line}");
         assert_ne!(ours.code, Some(0), "{line}");
     }
 }
 
 #[test]
-fn copies_what_go_copies() {
+fn mirrored_data_matches_go() {
     let Some(mirrors) = Mirrors::new() else { return };
     let pairs: Vec<String> = (0..2100).map(|n| format!("put bulk/{n:04} {n}")).collect();
     for part in pairs.chunks(100) {
-        mirrors.at(&mirrors.source.endpoints(), "txn", &format!("\n{}\n\n\n", part.join("\n")));
+        mirrors.run_at(&mirrors.source.endpoints(), "txn", &format!("\n{}\n\n\n", part.join("\n")));
     }
     mirrors.change(&["put a/1 one", "put a/2 two", "put a/a/3 three", "put b x"]);
     // The initial sync spans three pages of keys and is followed by live changes.
     mirrors.compare("", Some("bulk/2099"), &["put a/4 four", "del a/1", "put a/2 again", "put z last"], "z");
 
-    let revision = mirrors.at(&mirrors.source.endpoints(), "get b -w fields", "");
+    let revision = mirrors.run_at(&mirrors.source.endpoints(), "get b -w fields", "");
     let revision =
         revision.lines().find_map(|line| line.strip_prefix("\"Revision\" : ")).expect("no revision in the output").to_owned();
     let mut equal = 1;
@@ -134,7 +134,7 @@ fn copies_what_go_copies() {
         let many = format!("\nput a/5 {equal}\nput a/6 x\nput a/7 x\nput a/8 x\nput b {equal}\n\n\n");
         let flags = flags.replace("REVISION", &revision);
         if first.is_none() {
-            mirrors.at(&mirrors.source.endpoints(), "txn", &many);
+            mirrors.run_at(&mirrors.source.endpoints(), "txn", &many);
         }
         let changes = ["del a/5", &format!("put a/9 {equal}"), &format!("put a/end{equal} x")];
         mirrors.compare(&flags, first, &changes, &format!("{last}{equal}"));
@@ -142,8 +142,8 @@ fn copies_what_go_copies() {
     }
     // With `--rev`, Go etcdctl drops the prefix unless `--dest-prefix` is given explicitly.
     let plain = format!("--rev={revision} --prefix a/");
-    let told = format!("{plain} --dest-prefix a/");
-    mirrors.compare_lines([&told, &plain], None, &["put a/last x"], "a/last");
+    let explicit = format!("{plain} --dest-prefix a/");
+    mirrors.compare_with_flags([&explicit, &plain], None, &["put a/last x"], "a/last");
     let large = "\nput a/5 x\nput a/6 x\nput a/7 x\ndel a/8\nput b x\n\n\n";
     mirrors.compare_txn("--prefix a/ --max-txn-ops=2", "a/a/3", large, "a/7");
     println!("make-mirror: {} equal copies", equal + 1);
@@ -156,21 +156,21 @@ impl Mirrors {
         let source = self.source.endpoints();
         let running = self.sides.each_ref().map(|side| {
             let line = format!("make-mirror {flags} {}", side.destination.client_address());
-            Running::start(&side.tool, &source, &line)
+            RunningTool::start(&side.tool, &source, &line)
         });
         self.wait_for(first);
-        self.at(&source, "txn", txn);
+        self.run_at(&source, "txn", txn);
         self.change(&["put a/zzz end"]);
         self.wait_for(last);
         self.wait_for("a/zzz");
-        let [theirs, ours] = self.sides.each_ref().map(|side| self.copied(side));
-        assert_eq!(theirs, ours, "make-mirror {flags}");
+        let [go_result, ours] = self.sides.each_ref().map(|side| self.copied(side));
+        assert_eq!(go_result, ours, "make-mirror {flags}");
         drop(running);
     }
 }
 
 #[test]
-fn fails_as_go_fails() {
+fn mirror_errors_match_go() {
     let Some(mirrors) = Mirrors::new() else { return };
     mirrors.change(&["put a 1", "put a 2", "put a 3", "compaction 4"]);
     let lines = [
@@ -186,6 +186,6 @@ fn fails_as_go_fails() {
         "make-mirror --dest-cacert=no-such-file DESTINATION",
         "-w foo make-mirror DESTINATION",
     ];
-    lines.iter().for_each(|line| mirrors.failing(line));
+    lines.iter().for_each(|line| mirrors.compare_failure(line));
     println!("make-mirror: {} identical errors", lines.len());
 }

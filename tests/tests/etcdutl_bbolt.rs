@@ -2,26 +2,26 @@
 
 mod tools;
 
-use oxetcd_tests::places::{Reference, our_etcd};
+use oxetcd_tests::paths::{Reference, oxetcd_binary};
 use oxetcd_tests::process::Launch;
 use oxetcd_tests::temp::{TempDir, copy_dir};
 use std::path::{Path, PathBuf};
-use tools::{Said, ask, our_etcdctl, our_etcdutl, words};
+use tools::{ToolOutput, run_tool, our_etcdctl, our_etcdutl, split_args};
 
 /// Populates a server and stops it. The returned directory has its data directory in `data` and a copy of its backend in `db`.
-fn past(label: &str, server: &Path) -> TempDir {
-    let folder = TempDir::new(label);
-    let launch = Launch::new(server, &folder.join("data"));
+fn create_fixture(label: &str, server: &Path) -> TempDir {
+    let dir = TempDir::new(label);
+    let launch = Launch::new(server, &dir.join("data"));
     let server = launch.with_flags(&["--bcrypt-cost=4"]).start();
-    let says = |line: &str| {
+    let etcdctl = |line: &str| {
         let line = format!("--endpoints={} {line}", server.client_address());
-        let said = ask(&our_etcdctl(), folder.path(), &[], &words(&line), b"");
-        assert_eq!(said.code, Some(0), "{line}: {said:?}");
+        let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&line), b"");
+        assert_eq!(output.code, Some(0), "{line}: {output:?}");
     };
-    (0..30).for_each(|n| says(&format!("put key{} value{n}", n % 7)));
+    (0..30).for_each(|n| etcdctl(&format!("put key{} value{n}", n % 7)));
     // Fill several leaf pages with a few keys each.
-    (0..14).for_each(|n| says(&format!("put wide{n} {}", "x".repeat(900))));
-    says(&format!("put large {}", "0123456789abcdef".repeat(900)));
+    (0..14).for_each(|n| etcdctl(&format!("put wide{n} {}", "x".repeat(900))));
+    etcdctl(&format!("put large {}", "0123456789abcdef".repeat(900)));
     for line in [
         "lease grant 1000",
         "del key3",
@@ -35,37 +35,37 @@ fn past(label: &str, server: &Path) -> TempDir {
         "user grant-role alice reader",
         "auth enable",
     ] {
-        says(line);
+        etcdctl(line);
     }
     server.stop();
-    std::fs::copy(folder.join("data/member/snap/db"), folder.join("db")).expect("failed to copy the file");
-    folder
+    std::fs::copy(dir.join("data/member/snap/db"), dir.join("db")).expect("failed to copy the file");
+    dir
 }
 
 /// Returns Go's tools and two fixtures, one written by Go etcd and one by oxetcd.
-fn pasts() -> Option<(Reference, Vec<TempDir>)> {
+fn create_fixtures() -> Option<(Reference, Vec<TempDir>)> {
     let reference = Reference::find()?;
-    let pasts = vec![past("bbolt-go", &reference.program("3.7", "etcd")), past("bbolt-ours", &our_etcd())];
-    Some((reference, pasts))
+    let fixtures = vec![create_fixture("bbolt-go", &reference.program("3.7", "etcd")), create_fixture("bbolt-ours", &oxetcd_binary())];
+    Some((reference, fixtures))
 }
 
-fn run(program: &Path, folder: &TempDir, line: &str) -> Said {
-    ask(program, folder.path(), &[], &words(line), b"")
+fn run(program: &Path, dir: &TempDir, line: &str) -> ToolOutput {
+    run_tool(program, dir.path(), &[], &split_args(line), b"")
 }
 
 /// Returns the parts of the output that are compared: exit code, stdout and the first line of stderr.
-fn head(said: &Said) -> (Option<i32>, String, String) {
+fn comparable(output: &ToolOutput) -> (Option<i32>, String, String) {
     // Correct a typo in the output of the reference `bbolt` version.
-    let out = said.out.replace("Prining", "Printing");
-    (said.code, out, said.err.lines().next().unwrap_or_default().replace("clear-page-element ", "clear-page-elements "))
+    let out = output.out.replace("Prining", "Printing");
+    (output.code, out, output.err.lines().next().unwrap_or_default().replace("clear-page-element ", "clear-page-elements "))
 }
 
 #[test]
-fn bbolt_says_what_gos_says() {
-    let Some((reference, pasts)) = pasts() else { return };
+fn bbolt_output_matches_go() {
+    let Some((reference, fixtures)) = create_fixtures() else { return };
     let go = reference.tool("bbolt");
     let mut equal = 0;
-    for folder in &pasts {
+    for dir in &fixtures {
         let mut lines: Vec<String> = [
             "info db",
             "info no-such-file",
@@ -109,7 +109,7 @@ fn bbolt_says_what_gos_says() {
             lines.push(format!("page db --all --format-value {format}"));
         }
         // Skip `check --from-page` on free pages. They hold stale data with dangling references, so the tools may report different errors.
-        let pages = run(&go, folder, "pages db").out;
+        let pages = run(&go, dir, "pages db").out;
         let is_free = |page: u32| {
             let mut rows = pages.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
             rows.any(|row| row.first() == Some(&page.to_string().as_str()) && row.get(1) == Some(&"free"))
@@ -123,14 +123,14 @@ fn bbolt_says_what_gos_says() {
             lines.push(format!("page-item db {page} 9999 --value-only"));
         }
         for line in lines {
-            let theirs = run(&go, folder, &line);
-            let ours = run(&our_etcdutl(), folder, &format!("bbolt {line}"));
+            let go_result = run(&go, dir, &line);
+            let ours = run(&our_etcdutl(), dir, &format!("bbolt {line}"));
             // Go's `bbolt` panics on a page ID that points into another page's overflow.
-            if theirs.out.starts_with("panic: assertion failed: Page expected to be") {
-                assert!(ours.code == theirs.code && ours.out.contains("unexpected Page id"), "bbolt {line}: {ours:?}");
+            if go_result.out.starts_with("panic: assertion failed: Page expected to be") {
+                assert!(ours.code == go_result.code && ours.out.contains("unexpected Page id"), "bbolt {line}: {ours:?}");
                 continue;
             }
-            assert_eq!(head(&theirs), head(&ours), "bbolt {line}");
+            assert_eq!(comparable(&go_result), comparable(&ours), "bbolt {line}");
             equal += 1;
         }
     }
@@ -144,12 +144,12 @@ fn page_of(line: &str) -> &str {
 
 /// Each surgery command writes the same output file as Go's `bbolt` and leaves the source file unchanged.
 #[test]
-fn surgery_cuts_where_gos_cuts() {
-    let Some((reference, pasts)) = pasts() else { return };
+fn bbolt_surgery_matches_go() {
+    let Some((reference, fixtures)) = create_fixtures() else { return };
     let go = reference.tool("bbolt");
     let mut equal = 0;
-    for folder in &pasts {
-        let source = std::fs::read(folder.join("db")).expect("failed to read the file");
+    for dir in &fixtures {
+        let source = std::fs::read(dir.join("db")).expect("failed to read the file");
         let mut lines: Vec<String> = [
             "revert-meta-page db",
             "copy-page db --from-page 4 --to-page 5",
@@ -177,47 +177,47 @@ fn surgery_cuts_where_gos_cuts() {
             }
         }
         for line in lines {
-            let (theirs, ours) = (folder.join("copy-go"), folder.join("copy-ours"));
-            let _ = (std::fs::remove_file(&theirs), std::fs::remove_file(&ours));
-            let said = [
-                run(&go, folder, &format!("surgery {line} --output copy-go")),
-                run(&our_etcdutl(), folder, &format!("bbolt surgery {line} --output copy-ours")),
+            let (go_result, ours) = (dir.join("copy-go"), dir.join("copy-ours"));
+            let _ = (std::fs::remove_file(&go_result), std::fs::remove_file(&ours));
+            let outputs = [
+                run(&go, dir, &format!("surgery {line} --output copy-go")),
+                run(&our_etcdutl(), dir, &format!("bbolt surgery {line} --output copy-ours")),
             ];
-            assert_eq!(head(&said[0]), head(&said[1]), "bbolt surgery {line}");
-            if said[0].code == Some(0) {
-                let [theirs, ours] = [theirs, ours].map(|path| std::fs::read(path).expect("failed to read the file"));
+            assert_eq!(comparable(&outputs[0]), comparable(&outputs[1]), "bbolt surgery {line}");
+            if outputs[0].code == Some(0) {
+                let [go_result, ours] = [go_result, ours].map(|path| std::fs::read(path).expect("failed to read the file"));
                 // When trailing elements are cleared, Go's `bbolt` does not repack the page, so compare decoded pages instead of bytes.
-                let shown = |copy: &str| run(&go, folder, &format!("page {copy} {}", page_of(&line))).out;
-                let alike =
-                    theirs == ours || line.starts_with("clear-page-elements") && shown("copy-go") == shown("copy-ours");
-                assert!(alike, "bbolt surgery {line}: the copies differ");
+                let shown = |copy: &str| run(&go, dir, &format!("page {copy} {}", page_of(&line))).out;
+                let matching =
+                    go_result == ours || line.starts_with("clear-page-elements") && shown("copy-go") == shown("copy-ours");
+                assert!(matching, "bbolt surgery {line}: the copies differ");
             }
             equal += 1;
         }
         // An existing output file is never overwritten.
-        std::fs::write(folder.join("taken"), "existing").expect("failed to write the file");
+        std::fs::write(dir.join("taken"), "existing").expect("failed to write the file");
         for output in ["db", "taken"] {
             let line = format!("surgery freelist abandon db --output {output}");
-            let said = [run(&go, folder, &line), run(&our_etcdutl(), folder, &format!("bbolt {line}"))];
-            assert_eq!(head(&said[0]), head(&said[1]), "bbolt {line}");
-            assert!(said[1].code == Some(1) && said[1].err.contains("already exists"), "{said:?}");
+            let outputs = [run(&go, dir, &line), run(&our_etcdutl(), dir, &format!("bbolt {line}"))];
+            assert_eq!(comparable(&outputs[0]), comparable(&outputs[1]), "bbolt {line}");
+            assert!(outputs[1].code == Some(1) && outputs[1].err.contains("already exists"), "{outputs:?}");
         }
-        assert!(std::fs::read(folder.join("db")).expect("failed to read the file") == source, "the source changed");
-        assert_eq!(std::fs::read(folder.join("taken")).expect("failed to read the file"), b"existing");
+        assert!(std::fs::read(dir.join("db")).expect("failed to read the file") == source, "the source changed");
+        assert_eq!(std::fs::read(dir.join("taken")).expect("failed to read the file"), b"existing");
     }
     println!("bbolt surgery: {equal} equal command lines");
 }
 
 /// For commands whose output file is not byte-identical to Go's, checks that Go's `bbolt` accepts the file.
 #[test]
-fn go_reads_what_ours_rebuilds_compacts_and_cuts() {
-    let Some((reference, pasts)) = pasts() else { return };
+fn go_bbolt_reads_rebuilt_compacted_and_edited_files() {
+    let Some((reference, fixtures)) = create_fixtures() else { return };
     let go = reference.tool("bbolt");
-    for folder in &pasts {
+    for dir in &fixtures {
         let succeeds = |program: &Path, line: &str| {
-            let said = run(program, folder, line);
-            assert_eq!(said.code, Some(0), "{line}: {said:?}");
-            said.out
+            let output = run(program, dir, line);
+            assert_eq!(output.code, Some(0), "{line}: {output:?}");
+            output.out
         };
         let ours = our_etcdutl();
         succeeds(&ours, "bbolt surgery freelist rebuild db --output listed");
@@ -225,15 +225,15 @@ fn go_reads_what_ours_rebuilds_compacts_and_cuts() {
         assert!(succeeds(&go, "pages listed").contains("freelist"));
         assert_eq!(succeeds(&go, "pages listed"), succeeds(&ours, "bbolt pages listed"));
         assert_eq!(succeeds(&ours, "bbolt check listed"), "OK\n");
-        let again = run(&ours, folder, "bbolt surgery freelist rebuild listed --output more");
+        let again = run(&ours, dir, "bbolt surgery freelist rebuild listed --output more");
         assert!(again.code == Some(1) && again.err.contains("already has freelist"), "{again:?}");
 
         assert!(succeeds(&ours, "bbolt compact -o small db").contains(" bytes (gain="));
         assert_eq!(succeeds(&go, "check small"), "OK\n");
         assert_eq!(succeeds(&go, "keys small key -f hex"), succeeds(&go, "keys db key -f hex"));
-        let again = run(&ours, folder, "bbolt compact -o small db");
+        let again = run(&ours, dir, "bbolt compact -o small db");
         assert!(again.code == Some(1) && again.err.contains("bucket already exists"), "{again:?}");
-        std::fs::write(folder.join("empty"), "").expect("failed to write the file");
+        std::fs::write(dir.join("empty"), "").expect("failed to write the file");
         succeeds(&ours, "bbolt compact -o empty db");
         assert_eq!(succeeds(&go, "check empty"), "OK\n");
         assert_eq!(succeeds(&go, "keys empty key -f hex"), succeeds(&go, "keys db key -f hex"));
@@ -255,45 +255,45 @@ fn go_reads_what_ours_rebuilds_compacts_and_cuts() {
 
 /// Both tools report the same errors after one leaf page is copied over another.
 #[test]
-fn damage_is_told_as_go_tells_it() {
-    let Some((reference, pasts)) = pasts() else { return };
+fn corruption_reports_match_go() {
+    let Some((reference, fixtures)) = create_fixtures() else { return };
     let (go, ours, status) = (reference.tool("bbolt"), our_etcdutl(), reference.program("3.7", "etcdutl"));
-    let (mut alike, mut ended) = (0, 0);
-    for folder in &pasts {
+    let (mut matching, mut go_panics) = (0, 0);
+    for dir in &fixtures {
         // Persist a freelist first. Without one, Go's `bbolt` scans the tree on open and panics at the first error.
-        assert_eq!(run(&go, folder, "surgery freelist rebuild db --output listed").code, Some(0));
-        let pages = run(&go, folder, "pages listed").out;
+        assert_eq!(run(&go, dir, "surgery freelist rebuild db --output listed").code, Some(0));
+        let pages = run(&go, dir, "pages listed").out;
         let leaves: Vec<&str> = pages
             .lines()
             .filter(|line| line.contains("leaf") && line.split_whitespace().count() == 3)
             .filter_map(|line| line.split_whitespace().next())
             // Skip leaves with bucket entries, because Go's `bbolt` looks those up by name and misses them in a misplaced page.
-            .filter(|page| !run(&go, folder, &format!("page listed {page}")).out.contains("<pgid="))
+            .filter(|page| !run(&go, dir, &format!("page listed {page}")).out.contains("<pgid="))
             .collect();
         // Copy only leaves, because a branch page copied over a leaf could send Go's `bbolt` into an infinite loop.
         for from in &leaves {
             for to in leaves.iter().filter(|to| *to != from) {
-                let _ = std::fs::remove_file(folder.join("bad"));
+                let _ = std::fs::remove_file(dir.join("bad"));
                 let line = format!("bbolt surgery copy-page listed --from-page {from} --to-page {to} --output bad");
-                assert_eq!(run(&ours, folder, &line).code, Some(0));
-                let check = [run(&go, folder, "check bad"), run(&ours, folder, "bbolt check bad")];
-                let shown = [run(&status, folder, "snapshot status bad"), run(&ours, folder, "snapshot status bad")];
-                for [theirs, ours] in [check, shown] {
+                assert_eq!(run(&ours, dir, &line).code, Some(0));
+                let check = [run(&go, dir, "check bad"), run(&ours, dir, "bbolt check bad")];
+                let shown = [run(&status, dir, "snapshot status bad"), run(&ours, dir, "snapshot status bad")];
+                for [go_result, ours] in [check, shown] {
                     assert_eq!(ours.code, Some(1), "{line}: {ours:?}");
-                    if theirs.code == Some(2) || (theirs.out.clone() + &theirs.err).contains("panic") {
-                        ended += 1;
+                    if go_result.code == Some(2) || (go_result.out.clone() + &go_result.err).contains("panic") {
+                        go_panics += 1;
                         continue;
                     }
-                    assert_eq!(head(&theirs), head(&ours), "{line}");
-                    let faults = |said: &Said| said.err.lines().filter(|line| !line.is_empty()).count();
-                    assert!(ours.err.contains("invalid value") || faults(&theirs) == faults(&ours), "{line}");
-                    alike += 1;
+                    assert_eq!(comparable(&go_result), comparable(&ours), "{line}");
+                    let error_count = |output: &ToolOutput| output.err.lines().filter(|line| !line.is_empty()).count();
+                    assert!(ours.err.contains("invalid value") || error_count(&go_result) == error_count(&ours), "{line}");
+                    matching += 1;
                 }
             }
         }
     }
-    assert!(alike > 0, "nothing was compared; Go's tools panicked {ended} times");
-    println!("bbolt: {alike} matching corruption reports; Go's tools panicked {ended} times");
+    assert!(matching > 0, "nothing was compared; Go's tools panicked {go_panics} times");
+    println!("bbolt: {matching} matching corruption reports; Go's tools panicked {go_panics} times");
 }
 
 fn dump_db() -> PathBuf {
@@ -301,14 +301,14 @@ fn dump_db() -> PathBuf {
 }
 
 #[test]
-fn dump_db_shows_what_gos_shows() {
-    let Some((reference, pasts)) = pasts() else { return };
+fn dump_db_output_matches_go() {
+    let Some((reference, fixtures)) = create_fixtures() else { return };
     let go = reference.tool("etcd-dump-db");
     let mut equal = 0;
-    for folder in &pasts {
+    for dir in &fixtures {
         // Give Go's tool its own copy, because it opens the file for writing and bbolt then persists a freelist.
-        std::fs::copy(folder.join("db"), folder.join("go-db")).expect("failed to copy the file");
-        copy_dir(&folder.join("data"), &folder.join("go-data")).expect("failed to copy the directory");
+        std::fs::copy(dir.join("db"), dir.join("go-db")).expect("failed to copy the file");
+        copy_dir(&dir.join("data"), &dir.join("go-data")).expect("failed to copy the directory");
         let mut lines: Vec<String> =
             ["list-bucket", "hash", "scan-keys FILE", "iterate-bucket FILE", "list-bucket no-such-db"]
                 .map(str::to_owned)
@@ -334,47 +334,47 @@ fn dump_db_shows_what_gos_shows() {
             }
         }
         for line in lines {
-            let theirs = run(&go, folder, &line.replace("FILE", "go-db").replace("DATA", "go-data"));
-            let ours = run(&dump_db(), folder, &line.replace("FILE", "db").replace("DATA", "data"));
-            let plain = |said: Said| {
+            let go_result = run(&go, dir, &line.replace("FILE", "go-db").replace("DATA", "go-data"));
+            let ours = run(&dump_db(), dir, &line.replace("FILE", "db").replace("DATA", "data"));
+            let plain = |output: ToolOutput| {
                 // Go's protobuf text format varies the number of spaces between fields.
-                let out = said.out.replace("  ", " ").replace("go-db", "db").replace("go-data", "data");
-                let err = said.err.lines().map(|line| line.get(20..).unwrap_or(line).replace("go-data", "data"));
+                let out = output.out.replace("  ", " ").replace("go-db", "db").replace("go-data", "data");
+                let err = output.err.lines().map(|line| line.get(20..).unwrap_or(line).replace("go-data", "data"));
                 let err: Vec<String> = err.map(|line| line.replace("go-db", "db")).collect();
-                (said.code, out, if line.starts_with("scan-keys") { Vec::new() } else { err })
+                (output.code, out, if line.starts_with("scan-keys") { Vec::new() } else { err })
             };
-            assert_eq!(plain(theirs), plain(ours), "etcd-dump-db {line}");
+            assert_eq!(plain(go_result), plain(ours), "etcd-dump-db {line}");
             equal += 1;
         }
-        let before = std::fs::read(folder.join("db")).expect("failed to read the file");
-        assert_eq!(run(&dump_db(), folder, "hash db").code, Some(0));
-        assert!(std::fs::read(folder.join("db")).expect("failed to read the file") == before, "reading changed the file");
+        let before = std::fs::read(dir.join("db")).expect("failed to read the file");
+        assert_eq!(run(&dump_db(), dir, "hash db").code, Some(0));
+        assert!(std::fs::read(dir.join("db")).expect("failed to read the file") == before, "reading changed the file");
     }
     println!("etcd-dump-db: {equal} equal command lines");
 }
 
 #[test]
-fn bench_measures_what_it_wrote_and_leaves_nothing() {
-    let folder = TempDir::new("bbolt-bench");
-    let bench = |flags: &str| run(&our_etcdutl(), &folder, &format!("bbolt bench --path bench.db --count 300 {flags}"));
+fn bbolt_bench_reports_operations_and_cleans_up() {
+    let dir = TempDir::new("bbolt-bench");
+    let bench = |flags: &str| run(&our_etcdutl(), &dir, &format!("bbolt bench --path bench.db --count 300 {flags}"));
     for flags in
         ["", "--batch-size 100 --write-mode rnd --read-mode rnd", "--fill-percent 0.9 --page-size 8192 --no-sync"]
     {
-        let said = bench(flags);
-        assert_eq!(said.code, Some(0), "{flags}: {said:?}");
-        let lines: Vec<&str> = said.out.lines().collect();
-        assert!(lines[0].starts_with("# Write\t300(ops)\t"), "{flags}: {said:?}");
+        let output = bench(flags);
+        assert_eq!(output.code, Some(0), "{flags}: {output:?}");
+        let lines: Vec<&str> = output.out.lines().collect();
+        assert!(lines[0].starts_with("# Write\t300(ops)\t"), "{flags}: {output:?}");
         // The read count is a multiple of the write count. A random key that was written twice is also read twice.
         let reads = lines[1].strip_prefix("# Read\t").and_then(|rest| rest.split_once("(ops)")).expect("failed to get the count").0;
-        assert_eq!(reads.parse::<u64>().expect("expected a number") % 300, 0, "{flags}: {said:?}");
-        assert!(said.err.contains("Finished write iteration 0\n"), "{said:?}");
-        assert!(!folder.join("bench.db").exists());
+        assert_eq!(reads.parse::<u64>().expect("expected a number") % 300, 0, "{flags}: {output:?}");
+        assert!(output.err.contains("Finished write iteration 0\n"), "{output:?}");
+        assert!(!dir.join("bench.db").exists());
     }
-    let said = bench("--gobench-output --work");
-    assert!(said.out.starts_with("BenchmarkWrite\t     300\t"), "{said:?}");
-    assert!(said.err.starts_with("work: bench.db\n"), "{said:?}");
+    let output = bench("--gobench-output --work");
+    assert!(output.out.starts_with("BenchmarkWrite\t     300\t"), "{output:?}");
+    assert!(output.err.starts_with("work: bench.db\n"), "{output:?}");
     assert_eq!(bench("").code, Some(0), "an existing database is used, and kept");
-    let kept = run(&our_etcdutl(), &folder, "bbolt check bench.db");
+    let kept = run(&our_etcdutl(), &dir, "bbolt check bench.db");
     assert_eq!(kept.out, "OK\n");
     for (flags, text) in [
         ("--batch-size 7", "the number of iterations must be divisible by the batch size"),
@@ -385,7 +385,7 @@ fn bench_measures_what_it_wrote_and_leaves_nothing() {
         ("--fill-percent 0.7", "only 0.5 and 0.9"),
         ("--cpuprofile x", "profiling is not supported"),
     ] {
-        let said = bench(flags);
-        assert!(said.code != Some(0) && said.err.contains(text), "{flags}: {said:?}");
+        let output = bench(flags);
+        assert!(output.code != Some(0) && output.err.contains(text), "{flags}: {output:?}");
     }
 }

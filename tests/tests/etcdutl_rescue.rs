@@ -2,8 +2,8 @@
 
 mod tools;
 
-use oxetcd_tests::cluster::Seats;
-use oxetcd_tests::places::{Reference, our_etcd};
+use oxetcd_tests::cluster::TestCluster;
+use oxetcd_tests::paths::{Reference, oxetcd_binary};
 use oxetcd_tests::process::{Launch, text};
 use oxetcd_tests::temp::{TempDir, copy_dir};
 use serde_json::Value;
@@ -11,42 +11,42 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use tools::{Said, ask, insist, our_etcdctl, our_etcdutl, words};
+use tools::{ToolOutput, run_tool, retry_on_election, our_etcdctl, our_etcdutl, split_args};
 
-const QUICK: &str = "--bcrypt-cost=4";
+const MIN_BCRYPT_COST: &str = "--bcrypt-cost=4";
 
-fn utl(folder: &TempDir, line: &str, input: &str) -> Said {
-    ask(&our_etcdutl(), folder.path(), &[], &words(line), input.as_bytes())
+fn utl(dir: &TempDir, line: &str, input: &str) -> ToolOutput {
+    run_tool(&our_etcdutl(), dir.path(), &[], &split_args(line), input.as_bytes())
 }
 
-fn ctl(folder: &TempDir, endpoints: &str, line: &str) -> Said {
-    let line = words(&format!("--endpoints={endpoints} {line}"));
-    insist(|| ask(&our_etcdctl(), folder.path(), &[], &line, b""))
+fn ctl(dir: &TempDir, endpoints: &str, line: &str) -> ToolOutput {
+    let line = split_args(&format!("--endpoints={endpoints} {line}"));
+    retry_on_election(|| run_tool(&our_etcdctl(), dir.path(), &[], &line, b""))
 }
 
-fn succeeds(folder: &TempDir, endpoints: &str, line: &str) -> String {
-    let said = ctl(folder, endpoints, line);
-    assert_eq!(said.code, Some(0), "{line}: {said:?}");
-    said.out
+fn succeeds(dir: &TempDir, endpoints: &str, line: &str) -> String {
+    let output = ctl(dir, endpoints, line);
+    assert_eq!(output.code, Some(0), "{line}: {output:?}");
+    output.out
 }
 
 /// Returns the server binaries to start on recovered data: oxetcd, and Go etcd if it is available.
 fn servers() -> Vec<PathBuf> {
     let go = Reference::find().map(|reference| reference.program("3.7", "etcd"));
-    [our_etcd()].into_iter().chain(go).collect()
+    [oxetcd_binary()].into_iter().chain(go).collect()
 }
 
 const USERS: [&str; 5] =
     ["user add root:forgotten", "user grant-role root root", "user add alice:alice", "put key value", "auth enable"];
 
 #[test]
-fn root_gets_a_new_password_and_servers_take_it() {
-    let folder = TempDir::new("reset-root");
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[QUICK]);
+fn reset_root_sets_password_or_disables_auth() {
+    let dir = TempDir::new("reset-root");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST]);
     let server = launch.start();
-    USERS.iter().for_each(|line| drop(succeeds(&folder, &server.client_address(), line)));
-    let reset = format!("auth reset-root {QUICK}");
-    let locked = utl(&folder, &format!("{reset} --data-dir data --timeout=50ms"), "new\n");
+    USERS.iter().for_each(|line| drop(succeeds(&dir, &server.client_address(), line)));
+    let reset = format!("auth reset-root {MIN_BCRYPT_COST}");
+    let locked = utl(&dir, &format!("{reset} --data-dir data --timeout=50ms"), "new\n");
     assert!(locked.code == Some(1) && locked.err.contains("is locked, probably by a running server"), "{locked:?}");
     server.stop();
 
@@ -59,75 +59,75 @@ fn root_gets_a_new_password_and_servers_take_it() {
         ("--data-dir no-such-folder", "new\n", 1, "no such file or directory"),
         ("", "new\n", 1, "required flag(s) \"data-dir\" not set"),
     ] {
-        let said = utl(&folder, &format!("{reset} {line}"), input);
-        assert!(said.code == Some(code) && said.err.contains(text), "{line}: {said:?}");
+        let output = utl(&dir, &format!("{reset} {line}"), input);
+        assert!(output.code == Some(code) && output.err.contains(text), "{line}: {output:?}");
     }
     let long = "x".repeat(73) + "\n";
-    assert!(utl(&folder, &format!("{reset} --data-dir data"), &long).err.contains("password length exceeds 72 bytes"));
+    assert!(utl(&dir, &format!("{reset} --data-dir data"), &long).err.contains("password length exceeds 72 bytes"));
 
-    for (way, input) in [("", "new\n"), ("--disable", "")] {
+    for (mode, input) in [("", "new\n"), ("--disable", "")] {
         for (n, binary) in servers().iter().enumerate() {
-            let data = folder.join(&format!("data{way}{n}"));
-            copy_dir(&folder.join("data"), &data).expect("failed to copy the directory");
-            let said = utl(&folder, &format!("{reset} {way} --data-dir {}", data.display()), input);
-            assert_eq!((said.code, said.err.as_str()), (Some(0), ""), "{said:?}");
+            let data = dir.join(&format!("data{mode}{n}"));
+            copy_dir(&dir.join("data"), &data).expect("failed to copy the directory");
+            let output = utl(&dir, &format!("{reset} {mode} --data-dir {}", data.display()), input);
+            assert_eq!((output.code, output.err.as_str()), (Some(0), ""), "{output:?}");
             let mut again = launch.clone().with_binary(binary);
             again.data_dir = data;
-            let server = again.try_start().unwrap_or_else(|e| panic!("{way}: {e}"));
+            let server = again.try_start().unwrap_or_else(|e| panic!("{mode}: {e}"));
             let endpoint = server.client_address();
-            if way.is_empty() {
-                assert!(said.out.contains("root has a new password"), "{said:?}");
-                assert_eq!(succeeds(&folder, &endpoint, "--user root:new get key"), "key\nvalue\n");
-                let old = ctl(&folder, &endpoint, "--user root:forgotten get key");
+            if mode.is_empty() {
+                assert!(output.out.contains("root has a new password"), "{output:?}");
+                assert_eq!(succeeds(&dir, &endpoint, "--user root:new get key"), "key\nvalue\n");
+                let old = ctl(&dir, &endpoint, "--user root:forgotten get key");
                 assert!(old.code != Some(0) && old.err.contains("authentication failed"), "{old:?}");
-                assert_ne!(ctl(&folder, &endpoint, "get key").code, Some(0), "an unauthenticated read should fail");
-                let users = succeeds(&folder, &endpoint, "--user root:new user list");
+                assert_ne!(ctl(&dir, &endpoint, "get key").code, Some(0), "an unauthenticated read should fail");
+                let users = succeeds(&dir, &endpoint, "--user root:new user list");
                 assert_eq!(users, "alice\nroot\n");
             } else {
-                assert!(said.out.contains("authentication is disabled"), "{said:?}");
-                assert_eq!(succeeds(&folder, &endpoint, "get key"), "key\nvalue\n");
+                assert!(output.out.contains("authentication is disabled"), "{output:?}");
+                assert_eq!(succeeds(&dir, &endpoint, "get key"), "key\nvalue\n");
             }
         }
     }
 }
 
 /// Starts a member and stops it after one read, which ensures that it has applied all committed WAL entries.
-fn served(folder: &TempDir, launch: &mut Launch) {
+fn start_and_stop(dir: &TempDir, launch: &mut Launch) {
     let server = launch.start();
-    succeeds(folder, &server.client_address(), "get key");
+    succeeds(dir, &server.client_address(), "get key");
     server.stop();
 }
 
 /// If there is no root user, `reset-root` creates one with full permissions.
 #[test]
-fn root_is_made_where_there_was_none() {
-    let folder = TempDir::new("reset-none");
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[QUICK]);
-    served(&folder, &mut launch);
-    std::fs::write(folder.join("password"), "new\r\nignored\n").expect("failed to write the file");
-    let line = format!("auth reset-root {QUICK} --data-dir data --password-file password");
-    let said = utl(&folder, &line, "");
-    assert!(said.code == Some(0) && said.out.contains("authentication is disabled\nauth revision: 1\n"), "{said:?}");
+fn reset_root_creates_missing_root_user() {
+    let dir = TempDir::new("reset-none");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST]);
+    start_and_stop(&dir, &mut launch);
+    std::fs::write(dir.join("password"), "new\r\nignored\n").expect("failed to write the file");
+    let line = format!("auth reset-root {MIN_BCRYPT_COST} --data-dir data --password-file password");
+    let output = utl(&dir, &line, "");
+    assert!(output.code == Some(0) && output.out.contains("authentication is disabled\nauth revision: 1\n"), "{output:?}");
     let server = launch.start();
-    succeeds(&folder, &server.client_address(), "auth enable");
-    succeeds(&folder, &server.client_address(), "--user root:new put key value");
+    succeeds(&dir, &server.client_address(), "auth enable");
+    succeeds(&dir, &server.client_address(), "--user root:new put key value");
 }
 
 /// Uses `script` to run etcdutl in a pseudo-terminal, where the prompt must not wait for EOF.
 #[test]
-fn the_password_is_asked_for_twice_and_not_shown() {
+fn reset_root_prompts_twice_without_echo() {
     if Command::new("script").arg("--version").output().is_err() {
         oxetcd_tests::skipped!("`script` is not installed; it is needed to create a pseudo-terminal");
         return;
     }
-    let folder = TempDir::new("reset-typed");
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[QUICK]);
-    served(&folder, &mut launch);
-    let line = format!("{} auth reset-root {QUICK} --data-dir data", our_etcdutl().display());
+    let dir = TempDir::new("reset-typed");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST]);
+    start_and_stop(&dir, &mut launch);
+    let line = format!("{} auth reset-root {MIN_BCRYPT_COST} --data-dir data", our_etcdutl().display());
     let mut script = Command::new("script");
-    script.current_dir(folder.path()).args(["-qefc", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    script.current_dir(dir.path()).args(["-qefc", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = script.spawn().expect("failed to run the command");
-    let (mut keyboard, screen) = (child.stdin.take().expect("a pipe"), child.stdout.take().expect("a pipe"));
+    let (mut keyboard, screen) = (child.stdin.take().expect("stdin should be piped"), child.stdout.take().expect("stdout should be piped"));
     let (mut screen, mut shown) = (BufReader::new(screen), Vec::new());
     for _ in 0..2 {
         screen.read_until(b':', &mut shown).expect("read failed");
@@ -138,78 +138,78 @@ fn the_password_is_asked_for_twice_and_not_shown() {
     assert!(child.wait().expect("failed to wait for the process").success(), "{shown}");
     assert!(shown.contains("root has a new password") && !shown.contains("unseen"), "{shown}");
     let server = launch.start();
-    succeeds(&folder, &server.client_address(), "auth enable");
-    succeeds(&folder, &server.client_address(), "--user root:unseen put key value");
+    succeeds(&dir, &server.client_address(), "auth enable");
+    succeeds(&dir, &server.client_address(), "--user root:unseen put key value");
 }
 
 /// `reset-root` rejects a backend that lags the WAL, because entries replayed after the reset could change users again.
 #[test]
 fn a_database_that_lacks_committed_entries_is_refused() {
-    let folder = TempDir::new("reset-behind");
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
-    served(&folder, &mut launch);
-    let db = folder.join("data/member/snap/db");
-    std::fs::copy(&db, folder.join("older")).expect("failed to copy the file");
+    let dir = TempDir::new("reset-behind");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
+    start_and_stop(&dir, &mut launch);
+    let db = dir.join("data/member/snap/db");
+    std::fs::copy(&db, dir.join("older")).expect("failed to copy the file");
     let server = launch.start();
-    succeeds(&folder, &server.client_address(), "put key value");
+    succeeds(&dir, &server.client_address(), "put key value");
     server.stop();
-    std::fs::copy(folder.join("older"), &db).expect("failed to copy the file");
+    std::fs::copy(dir.join("older"), &db).expect("failed to copy the file");
     let line = "auth reset-root --data-dir data";
-    let said = utl(&folder, line, "new\n");
-    assert!(said.code == Some(1) && said.err.contains("Start it, stop it with SIGTERM"), "{said:?}");
-    served(&folder, &mut launch);
-    let said = utl(&folder, line, "new\n");
-    assert_eq!(said.code, Some(0), "{said:?}");
+    let output = utl(&dir, line, "new\n");
+    assert!(output.code == Some(1) && output.err.contains("Start it, stop it with SIGTERM"), "{output:?}");
+    start_and_stop(&dir, &mut launch);
+    let output = utl(&dir, line, "new\n");
+    assert_eq!(output.code, Some(0), "{output:?}");
 }
 
 /// Returns the data directory of member `n`.
-fn data(seats: &mut Seats, n: usize) -> PathBuf {
-    seats.launch(n).data_dir.clone()
+fn member_data_dir(cluster: &mut TestCluster, n: usize) -> PathBuf {
+    cluster.launch(n).data_dir.clone()
 }
 
 /// `reset-root` writes identical user records on all members, even if they were stopped at different revisions.
 #[test]
-fn members_of_a_cluster_stay_alike() {
+fn reset_root_keeps_members_consistent() {
     let folder = TempDir::for_cluster("reset-cluster");
-    let mut seats = Seats::found(&vec![our_etcd(); 3], folder.path(), &[QUICK]);
-    let endpoints = seats.urls().join(",");
+    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], folder.path(), &[MIN_BCRYPT_COST]);
+    let endpoints = cluster.urls().join(",");
     USERS.iter().for_each(|line| drop(succeeds(&folder, &endpoints, line)));
     // A linearizable read ensures that member 0 has applied all the auth changes.
-    succeeds(&folder, &seats.url(0), "--user root:forgotten get key");
-    seats.stop(0);
-    succeeds(&folder, &seats.urls().join(","), "--user root:forgotten put later that");
+    succeeds(&folder, &cluster.url(0), "--user root:forgotten get key");
+    cluster.stop(0);
+    succeeds(&folder, &cluster.urls().join(","), "--user root:forgotten put later that");
     (1..3).for_each(|n| {
-        seats.stop(n);
+        cluster.stop(n);
     });
     let copy = folder.join("copy");
-    copy_dir(&data(&mut seats, 0), &copy).expect("failed to copy the directory");
+    copy_dir(&member_data_dir(&mut cluster, 0), &copy).expect("failed to copy the directory");
     let off = utl(&folder, &format!("auth reset-root --disable --data-dir {}", copy.display()), "");
     assert!(off.code == Some(0) && off.out.contains("The last change (here: term "), "{off:?}");
     let users: Vec<String> = (0..3)
         .map(|n| {
-            let dir = data(&mut seats, n);
-            let said = utl(&folder, &format!("auth reset-root {QUICK} --data-dir {}", dir.display()), "new\n");
-            assert!(said.code == Some(0) && said.out.contains("The cluster has 2 other members"), "{said:?}");
+            let dir = member_data_dir(&mut cluster, n);
+            let output = utl(&folder, &format!("auth reset-root {MIN_BCRYPT_COST} --data-dir {}", dir.display()), "new\n");
+            assert!(output.code == Some(0) && output.out.contains("The cluster has 2 other members"), "{output:?}");
             let dump = our_etcdutl().with_file_name("etcd-dump-db");
             let line = format!("iterate-bucket {} authUsers", dir.display());
-            ask(&dump, folder.path(), &[], &words(&line), b"").out
+            run_tool(&dump, folder.path(), &[], &split_args(&line), b"").out
         })
         .collect();
     assert!(users[0].contains("$2a$04$") && users.iter().all(|user| *user == users[0]), "{users:#?}");
-    seats.start_these(&[0, 1, 2]);
-    for url in seats.urls() {
+    cluster.start_members(&[0, 1, 2]);
+    for url in cluster.urls() {
         assert_eq!(succeeds(&folder, &url, "--user root:new get key"), "key\nvalue\n");
         assert_eq!(succeeds(&folder, &url, "--user root:new get later"), "later\nthat\n", "{url}");
     }
 }
 
 /// Returns the path and contents of every file under a directory.
-fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+fn files(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut all = Vec::new();
-    let mut waiting = vec![folder.to_owned()];
-    while let Some(path) = waiting.pop() {
+    let mut pending = vec![dir.to_owned()];
+    while let Some(path) = pending.pop() {
         if path.is_dir() {
-            waiting.extend(std::fs::read_dir(&path).expect("failed to list the directory").flatten().map(|entry| entry.path()));
+            pending.extend(std::fs::read_dir(&path).expect("failed to list the directory").flatten().map(|entry| entry.path()));
         } else {
             let bytes = std::fs::read(&path).expect("failed to read the file");
             all.push((path, bytes));
@@ -220,24 +220,24 @@ fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 #[test]
-fn a_lost_cluster_is_founded_anew_with_what_its_best_member_has() {
-    let folder = TempDir::for_cluster("recover");
-    let mut seats = Seats::found(&vec![our_etcd(); 3], folder.path(), &[]);
+fn recover_bootstraps_from_most_up_to_date_member() {
+    let dir = TempDir::for_cluster("recover");
+    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
     let put = |urls: &[String], n: usize| {
-        succeeds(&folder, &urls.join(","), &format!("put key{n} value{n}"));
+        succeeds(&dir, &urls.join(","), &format!("put key{n} value{n}"));
     };
-    (0..5).for_each(|n| put(&seats.urls(), n));
-    seats.stop(2);
-    (5..9).for_each(|n| put(&seats.urls(), n));
+    (0..5).for_each(|n| put(&cluster.urls(), n));
+    cluster.stop(2);
+    (5..9).for_each(|n| put(&cluster.urls(), n));
     // Kill the members so that the latest entries stay in the WAL and are not flushed to the backend.
-    (0..2).for_each(|n| seats.kill(n));
-    let dirs: Vec<String> = (0..3).map(|n| data(&mut seats, n).display().to_string()).collect();
+    (0..2).for_each(|n| cluster.kill(n));
+    let dirs: Vec<String> = (0..3).map(|n| member_data_dir(&mut cluster, n).display().to_string()).collect();
     let before: Vec<_> = dirs.iter().map(|dir| files(Path::new(dir))).collect();
 
     let report = |line: &str| -> Value {
-        let said = utl(&folder, &format!("recover -w json {line}"), "");
-        assert_eq!(said.code, Some(0), "{said:?}");
-        serde_json::from_str(&said.out).unwrap_or_else(|e| panic!("{e}: {said:?}"))
+        let output = utl(&dir, &format!("recover -w json {line}"), "");
+        assert_eq!(output.code, Some(0), "{output:?}");
+        serde_json::from_str(&output.out).unwrap_or_else(|e| panic!("{e}: {output:?}"))
     };
     let all = report(&format!("{} {} {} no-such-folder", dirs[2], dirs[0], dirs[1]));
     assert!(all["quorum"] == true && all["voters"] == 3 && all["present"] == 3, "{all:#}");
@@ -254,7 +254,7 @@ fn a_lost_cluster_is_founded_anew_with_what_its_best_member_has() {
     let loss = behind["loss"].as_str().expect("expected a JSON string");
     assert!(loss.starts_with("1 of 3 voters are present (no quorum, 2 missing): ") && loss.contains("would be lost"), "{loss}");
 
-    let table = utl(&folder, &format!("recover -w table {}", dirs.join(" ")), "");
+    let table = utl(&dir, &format!("recover -w table {}", dirs.join(" ")), "");
     assert!(table.out.contains("REMARK") && table.out.contains(" most up to date "), "{table:?}");
     assert!(table.err.contains("No files were written. To create a new cluster, run: etcdutl recover "), "{table:?}");
     for (line, code, text) in [
@@ -263,78 +263,78 @@ fn a_lost_cluster_is_founded_anew_with_what_its_best_member_has() {
         ("recover -w fields x", 4, "fields not supported as output format"),
         ("recover -w foo x", 4, "unsupported output format"),
     ] {
-        let said = utl(&folder, line, "");
-        assert!(said.code == Some(code) && said.err.contains(text), "{line}: {said:?}");
+        let output = utl(&dir, line, "");
+        assert!(output.code == Some(code) && output.err.contains(text), "{line}: {output:?}");
     }
     for (dir, before) in dirs.iter().zip(before) {
         assert!(files(Path::new(dir)) == before, "{dir} was changed");
     }
-    found_anew(&folder, &dirs);
+    check_recovered_cluster(&dir, &dirs);
 }
 
 /// Recovers a single-member cluster from `dirs` and checks that both oxetcd and Go etcd can serve it.
-fn found_anew(folder: &TempDir, dirs: &[String]) {
-    let launch = Launch::new(&our_etcd(), &folder.join("unused"));
+fn check_recovered_cluster(dir: &TempDir, dirs: &[String]) {
+    let launch = Launch::new(&oxetcd_binary(), &dir.join("unused"));
     let peer = launch.peer_url();
     let flags = format!(
         "--name default --initial-cluster default={peer} --initial-advertise-peer-urls {peer} --bump-revision 1000 --mark-compacted"
     );
-    let bad = utl(folder, &format!("recover {} --data-dir new {flags} --name m9", dirs[0]), "");
+    let bad = utl(dir, &format!("recover {} --data-dir new {flags} --name m9", dirs[0]), "");
     assert!(
-        bad.code == Some(1) && bad.err.contains("couldn't find local name") && !folder.join("new").exists(),
+        bad.code == Some(1) && bad.err.contains("couldn't find local name") && !dir.join("new").exists(),
         "{bad:?}"
     );
-    let said = utl(folder, &format!("recover {} --data-dir new {flags}", dirs.join(" ")), "");
-    assert!(said.code == Some(0) && said.err.contains("new holds the first member of a new cluster"), "{said:?}");
-    let again = utl(folder, &format!("recover {} --data-dir new {flags}", dirs[0]), "");
+    let output = utl(dir, &format!("recover {} --data-dir new {flags}", dirs.join(" ")), "");
+    assert!(output.code == Some(0) && output.err.contains("new holds the first member of a new cluster"), "{output:?}");
+    let again = utl(dir, &format!("recover {} --data-dir new {flags}", dirs[0]), "");
     assert!(again.code == Some(1) && again.err.contains("not empty"), "{again:?}");
     for (n, binary) in servers().iter().enumerate() {
         let mut launch = launch.clone().with_binary(binary);
-        launch.data_dir = folder.join(&format!("served{n}"));
-        copy_dir(&folder.join("new"), &launch.data_dir).expect("failed to copy the directory");
+        launch.data_dir = dir.join(&format!("served{n}"));
+        copy_dir(&dir.join("new"), &launch.data_dir).expect("failed to copy the directory");
         let server = launch.try_start().unwrap_or_else(|e| panic!("{}: {e}", binary.display()));
         let endpoint = server.client_address();
         for n in 0..9 {
-            assert_eq!(succeeds(folder, &endpoint, &format!("get key{n} --print-value-only")), format!("value{n}\n"));
+            assert_eq!(succeeds(dir, &endpoint, &format!("get key{n} --print-value-only")), format!("value{n}\n"));
         }
-        let members = succeeds(folder, &endpoint, "member list");
+        let members = succeeds(dir, &endpoint, "member list");
         assert!(members.lines().count() == 1 && members.contains(", default, "), "{members}");
-        let put: Value = serde_json::from_str(&succeeds(folder, &endpoint, "put more x -w json")).expect("invalid JSON");
+        let put: Value = serde_json::from_str(&succeeds(dir, &endpoint, "put more x -w json")).expect("invalid JSON");
         assert_eq!(put["header"]["revision"], 1011);
-        let old = ctl(folder, &endpoint, "get key8 --rev 10");
+        let old = ctl(dir, &endpoint, "get key8 --rev 10");
         assert!(old.err.contains("required revision has been compacted"), "{old:?}");
     }
 }
 
 /// For a member that ran with `--wal-dir`, `recover` takes the argument `<data-dir>=<wal-dir>`.
 #[test]
-fn a_log_outside_of_its_data_directory_is_named_behind_it() {
-    let folder = TempDir::new("recover-log");
-    let flag = |name: &str| format!("--wal-dir={}", folder.join(name).display());
-    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[&flag("log")]).start();
-    succeeds(&folder, &server.client_address(), "put key value");
+fn recover_accepts_separate_wal_dir() {
+    let dir = TempDir::new("recover-log");
+    let flag = |name: &str| format!("--wal-dir={}", dir.join(name).display());
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[&flag("log")]).start();
+    succeeds(&dir, &server.client_address(), "put key value");
     server.stop();
-    let alone = utl(&folder, "recover data", "");
-    let why = "unusable: data/member/wal: no such file or directory; if this member uses --wal-dir";
-    assert!(alone.code == Some(1) && alone.out.contains(why), "{alone:?}");
-    let both = utl(&folder, "recover data=log", "");
+    let alone = utl(&dir, "recover data", "");
+    let reason = "unusable: data/member/wal: no such file or directory; if this member uses --wal-dir";
+    assert!(alone.code == Some(1) && alone.out.contains(reason), "{alone:?}");
+    let both = utl(&dir, "recover data=log", "");
     assert!(both.code == Some(0) && both.out.starts_with("1, data, "), "{both:?}");
     assert!(both.err.contains("etcdutl recover data=log --data-dir NEW-DIR "), "{both:?}");
-    let shown: Value = serde_json::from_str(&utl(&folder, "recover -w json data=log", "").out).expect("invalid JSON");
+    let shown: Value = serde_json::from_str(&utl(&dir, "recover -w json data=log", "").out).expect("invalid JSON");
     let first = &shown["directories"][0];
     assert!(first["dataDir"] == "data" && first["walDir"] == "log" && first["remark"] == "most up to date", "{shown:#}");
 
     // The `--wal-dir` flag of `recover` sets the new member's WAL directory, not the source's.
-    let launch = Launch::new(&our_etcd(), &folder.join("new")).with_flags(&[&flag("new-log")]);
+    let launch = Launch::new(&oxetcd_binary(), &dir.join("new")).with_flags(&[&flag("new-log")]);
     let peer = launch.peer_url();
     let line = format!(
         "recover data=log --data-dir new --wal-dir new-log --initial-cluster default={peer} \
          --initial-advertise-peer-urls {peer}"
     );
-    let made = utl(&folder, &line, "");
-    assert!(made.code == Some(0) && folder.join("new-log").exists(), "{made:?}");
+    let recovered = utl(&dir, &line, "");
+    assert!(recovered.code == Some(0) && dir.join("new-log").exists(), "{recovered:?}");
     let server = launch.try_start().unwrap_or_else(|e| panic!("{e}"));
-    assert_eq!(succeeds(&folder, &server.client_address(), "get key"), "key\nvalue\n");
+    assert_eq!(succeeds(&dir, &server.client_address(), "get key"), "key\nvalue\n");
 }
 
 /// Returns the offset of each frame in a WAL segment.
@@ -350,31 +350,31 @@ fn frames(segment: &[u8]) -> Vec<usize> {
 
 /// A bit flip in a frame length resembles a torn write, except that committed entries follow it. `recover` must report it as corruption.
 #[test]
-fn a_log_that_is_damaged_inside_counts_for_no_quorum() {
-    let folder = TempDir::new("recover-damaged");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    (0..20).for_each(|n| drop(succeeds(&folder, &server.client_address(), &format!("put key{n} value"))));
+fn corrupted_wal_does_not_count_toward_quorum() {
+    let dir = TempDir::new("recover-damaged");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    (0..20).for_each(|n| drop(succeeds(&dir, &server.client_address(), &format!("put key{n} value"))));
     server.kill();
-    let whole = utl(&folder, "recover data", "");
-    assert!(whole.out.contains("(quorum): the first directory has all acknowledged writes"), "{whole:?}");
-    let path = folder.join("data/member/wal/0000000000000000-0000000000000000.wal");
+    let intact = utl(&dir, "recover data", "");
+    assert!(intact.out.contains("(quorum): the first directory has all acknowledged writes"), "{intact:?}");
+    let path = dir.join("data/member/wal/0000000000000000-0000000000000000.wal");
     let bytes = std::fs::read(&path).expect("failed to read the file");
     let frames = frames(&bytes);
     let (at, segment) = (frames[frames.len() / 2], std::fs::File::options().write(true).open(&path).expect("failed to open the file"));
     segment.write_all_at(&[bytes[at + 3] ^ 0x08], at as u64 + 3).expect("write failed");
     // The exact report depends on timing: if the backend was flushed past the corrupted entry, the directory is unusable.
-    let damaged = utl(&folder, "recover data", "").out;
-    let is_told = damaged.contains("damaged") && damaged.contains(&format!("at offset {at}"));
-    assert!(is_told && !damaged.contains("has all acknowledged writes"), "{damaged}");
+    let damaged = utl(&dir, "recover data", "").out;
+    let is_reported = damaged.contains("damaged") && damaged.contains(&format!("at offset {at}"));
+    assert!(is_reported && !damaged.contains("has all acknowledged writes"), "{damaged}");
 }
 
 #[test]
-fn directories_that_do_not_belong_together_are_told_apart() {
-    let folder = TempDir::new("recover-apart");
+fn recover_rejects_directories_from_different_clusters() {
+    let dir = TempDir::new("recover-apart");
     let mut launches: Vec<Launch> =
-        ["one", "two"].iter().map(|name| Launch::new(&our_etcd(), &folder.join(name))).collect();
+        ["one", "two"].iter().map(|name| Launch::new(&oxetcd_binary(), &dir.join(name))).collect();
     let servers: Vec<_> = launches.iter_mut().map(Launch::start).collect();
-    let running = utl(&folder, "recover one two --timeout=50ms", "");
+    let running = utl(&dir, "recover one two --timeout=50ms", "");
     assert!(
         running.code == Some(1) && running.out.matches("is locked, probably by a running server").count() == 2,
         "{running:?}"
@@ -382,11 +382,11 @@ fn directories_that_do_not_belong_together_are_told_apart() {
     for server in servers {
         server.stop();
     }
-    let apart = utl(&folder, "recover one two", "");
-    assert!(apart.code == Some(1) && apart.err.contains("pass directories of one cluster"), "{apart:?}");
-    copy_dir(&folder.join("one"), &folder.join("torn")).expect("failed to copy the directory");
-    std::fs::remove_dir_all(folder.join("torn/member/wal")).expect("failed to remove the directory");
-    let torn = utl(&folder, "recover torn one", "");
+    let mismatched = utl(&dir, "recover one two", "");
+    assert!(mismatched.code == Some(1) && mismatched.err.contains("pass directories of one cluster"), "{mismatched:?}");
+    copy_dir(&dir.join("one"), &dir.join("torn")).expect("failed to copy the directory");
+    std::fs::remove_dir_all(dir.join("torn/member/wal")).expect("failed to remove the directory");
+    let torn = utl(&dir, "recover torn one", "");
     assert!(
         torn.code == Some(0) && torn.out.starts_with("1, one, ") && torn.out.contains("unusable: "),
         "{torn:?}"

@@ -2,10 +2,10 @@
 
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
-use oxetcd_tests::ask;
-use oxetcd_tests::cluster::Seats;
+use oxetcd_tests::request;
+use oxetcd_tests::cluster::TestCluster;
 use oxetcd_tests::forwarder::Forwarder;
-use oxetcd_tests::places::{built_examples, our_etcd, source};
+use oxetcd_tests::paths::{build_examples, oxetcd_binary, source};
 use oxetcd_tests::process::{Launch, text};
 use oxetcd_tests::program::Program;
 use oxetcd_tests::temp::TempDir;
@@ -15,7 +15,7 @@ use std::process::{Command, Output};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A language, and how its programs are run.
 #[derive(Clone, Debug)]
@@ -23,13 +23,13 @@ struct Language {
     name: &'static str,
     /// Interpreter that runs the programs, or `None` for compiled languages.
     interpreter: Option<&'static str>,
-    folder: PathBuf,
+    dir: PathBuf,
     suffix: &'static str,
 }
 
 impl Language {
     fn start(&self, program: &str, arguments: &[&str]) -> Program {
-        let path = self.folder.join(format!("{program}{}", self.suffix));
+        let path = self.dir.join(format!("{program}{}", self.suffix));
         let mut command = match self.interpreter {
             Some(interpreter) => Command::new(interpreter),
             None => Command::new(&path),
@@ -46,40 +46,40 @@ fn languages() -> &'static [Language] {
     static FOUND: OnceLock<Vec<Language>> = OnceLock::new();
     FOUND.get_or_init(|| {
         let scripts = |name, interpreter, suffix| {
-            let folder = source("examples").join(name);
-            Language { name, interpreter: Some(interpreter), folder, suffix }
+            let dir = source("examples").join(name);
+            Language { name, interpreter: Some(interpreter), dir, suffix }
         };
-        let compiled = |name, folder| Language { name, interpreter: None, folder, suffix: "" };
-        let mut found = vec![compiled("rust", built_examples())];
+        let compiled = |name, dir| Language { name, interpreter: None, dir, suffix: "" };
+        let mut found = vec![compiled("rust", build_examples())];
         found.extend(has_curl().then(|| scripts("curl", "bash", "")));
         found.extend(
-            has("python", "python3", &["-c", "import sys; sys.exit(sys.version_info < (3, 9))"])
+            has_tool("python", "python3", &["-c", "import sys; sys.exit(sys.version_info < (3, 9))"])
                 .then(|| scripts("python", "python3", ".py")),
         );
-        found.extend(go_programs().map(|folder| compiled("go", folder)));
+        found.extend(go_programs().map(|dir| compiled("go", dir)));
         found
     })
 }
 
 /// Returns whether `tool` succeeds with `arguments`. If not, reports the language as skipped.
-fn has(language: &str, tool: &str, arguments: &[&str]) -> bool {
-    let there_is = Command::new(tool).args(arguments).output().is_ok_and(|output| output.status.success());
-    if !there_is {
+fn has_tool(language: &str, tool: &str, arguments: &[&str]) -> bool {
+    let available = Command::new(tool).args(arguments).output().is_ok_and(|output| output.status.success());
+    if !available {
         oxetcd_tests::skipped!("{language} examples: {tool} is missing or fails with {arguments:?}");
     }
-    there_is
+    available
 }
 
 fn has_curl() -> bool {
     let tools = [("bash", "--version"), ("curl", "--version"), ("flock", "--version"), ("base64", "--version")];
     // `--fail-with-body` requires curl 7.76 or later.
-    tools.iter().all(|(tool, flag)| has("curl", tool, &[flag]))
-        && has("curl", "curl", &["--fail-with-body", "--version"])
+    tools.iter().all(|(tool, flag)| has_tool("curl", tool, &[flag]))
+        && has_tool("curl", "curl", &["--fail-with-body", "--version"])
 }
 
 /// Builds the Go examples, downloading modules only if the cache lacks them. Returns `None` if Go or the modules are unavailable, and panics on a compile error.
 fn go_programs() -> Option<PathBuf> {
-    if !has("go", "go", &["version"]) {
+    if !has_tool("go", "go", &["version"]) {
         return None;
     }
     let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join("examples-go");
@@ -106,50 +106,50 @@ fn go_programs() -> Option<PathBuf> {
 }
 
 /// Polls until `condition` returns true. Panics on timeout.
-async fn until(what: &str, is_so: impl AsyncFn() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !is_so().await {
-        assert!(Instant::now() < end, "timed out waiting for {what}");
+async fn wait_until(description: &str, condition: impl AsyncFn() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition().await {
+        assert!(Instant::now() < deadline, "timed out waiting for {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-async fn put(wire: &Wire, key: &str, value: &str) -> i64 {
-    let done: pb::PutResponse = wire.unary(ask::PUT, &ask::put(key, value)).await.expect("put failed");
-    done.header.expect("missing response header").revision
+async fn put(client: &Wire, key: &str, value: &str) -> i64 {
+    let result: pb::PutResponse = client.unary(request::PUT, &request::put(key, value)).await.expect("put failed");
+    result.header.expect("missing response header").revision
 }
 
-async fn delete(wire: &Wire, key: &str) {
-    let _: pb::DeleteRangeResponse = wire.unary(ask::DELETE, &ask::delete(key, "")).await.expect("delete failed");
+async fn delete(client: &Wire, key: &str) {
+    let _: pb::DeleteRangeResponse = client.unary(request::DELETE, &request::delete(key, "")).await.expect("delete failed");
 }
 
 /// Returns the key-value pairs with the given prefix.
-async fn below(wire: &Wire, prefix: &str) -> Vec<KeyValue> {
-    let request = ask::range(prefix, &ask::prefix_end(prefix));
-    let response: pb::RangeResponse = wire.unary(ask::RANGE, &request).await.expect("range request failed");
+async fn get_prefix(client: &Wire, prefix: &str) -> Vec<KeyValue> {
+    let request = request::range(prefix, &request::prefix_end(prefix));
+    let response: pb::RangeResponse = client.unary(request::RANGE, &request).await.expect("range request failed");
     response.kvs
 }
 
-async fn revoke(wire: &Wire, id: i64) {
-    let done: Result<pb::LeaseRevokeResponse, _> = wire.unary(ask::REVOKE, &pb::LeaseRevokeRequest { id }).await;
+async fn revoke(client: &Wire, id: i64) {
+    let result: Result<pb::LeaseRevokeResponse, _> = client.unary(request::REVOKE, &pb::LeaseRevokeRequest { id }).await;
     // The lease may already be gone, because the request was retried or the lease expired during a stall.
-    assert!(done.as_ref().err().is_none_or(|e| e.message() == "etcdserver: requested lease not found"), "{done:?}");
+    assert!(result.as_ref().err().is_none_or(|e| e.message() == "etcdserver: requested lease not found"), "{result:?}");
 }
 
 /// A three-member cluster whose endpoint list can be rotated so that each client prefers a different member.
 struct Members {
-    seats: Seats,
-    _folder: TempDir,
+    cluster: TestCluster,
+    _dir: TempDir,
 }
 
 impl Members {
-    fn found(label: &str) -> Members {
-        let folder = TempDir::for_cluster(label);
-        Members { seats: Seats::found(&vec![our_etcd(); 3], folder.path(), &[]), _folder: folder }
+    fn bootstrap(label: &str) -> Members {
+        let dir = TempDir::for_cluster(label);
+        Members { cluster: TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]), _dir: dir }
     }
 
     fn endpoints(&self, first: usize) -> String {
-        let mut urls = self.seats.urls();
+        let mut urls = self.cluster.urls();
         let count = urls.len();
         urls.rotate_left(first % count);
         urls.join(",")
@@ -159,42 +159,42 @@ impl Members {
 /// `config_watch` prints the initial state and then each change once and in order, across disconnects and compactions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn config_watch_misses_nothing() {
-    let folder = TempDir::new("examples-config");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    let way = Forwarder::start(&server.client_address());
-    let wire = Wire::connect(&server.client_url()).await;
+    let dir = TempDir::new("examples-config");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let forwarder = Forwarder::start(&server.client_address());
+    let client = Wire::connect(&server.client_url()).await;
     for (key, value) in [("app/color", "red"), ("app/gone", "soon"), ("apple", "no"), ("ap", "no")] {
-        put(&wire, key, value).await;
+        put(&client, key, value).await;
     }
-    let start = |language: &Language| language.start("config_watch", &[&way.url(), "app/"]);
+    let start = |language: &Language| language.start("config_watch", &[&forwarder.url(), "app/"]);
     let programs: Vec<Program> = languages().iter().map(start).collect();
-    let all_say = |line: &str| programs.iter().for_each(|program| program.says(line));
-    programs.iter().for_each(|program| drop(program.rest_of("read at revision ")));
-    put(&wire, "app/size", "two words & <more>").await;
-    delete(&wire, "app/size").await;
-    all_say("deleted app/size");
+    let expect_from_all = |line: &str| programs.iter().for_each(|program| program.expect_line(line));
+    programs.iter().for_each(|program| drop(program.expect_prefix("read at revision ")));
+    put(&client, "app/size", "two words & <more>").await;
+    delete(&client, "app/size").await;
+    expect_from_all("deleted app/size");
     // Changes made during a disconnect are delivered individually after reconnecting.
-    way.cut();
-    put(&wire, "app/color", "1").await;
-    put(&wire, "app/color", "2").await;
-    way.open();
-    all_say("set app/color 2");
+    forwarder.cut();
+    put(&client, "app/color", "1").await;
+    put(&client, "app/color", "2").await;
+    forwarder.open();
+    expect_from_all("set app/color 2");
     // If the missed changes were compacted, the programs re-read the current state instead.
-    way.cut();
-    put(&wire, "app/color", "3").await;
-    delete(&wire, "app/gone").await;
-    put(&wire, "app/new", "").await;
-    let last = put(&wire, "app/color", "4").await;
-    let _: pb::CompactionResponse = wire.unary(ask::COMPACT, &ask::compact(last)).await.expect("compaction failed");
-    way.open();
-    all_say(&format!("read at revision {last}"));
-    put(&wire, "app/color", "5").await;
-    all_say("set app/color 5");
+    forwarder.cut();
+    put(&client, "app/color", "3").await;
+    delete(&client, "app/gone").await;
+    put(&client, "app/new", "").await;
+    let last = put(&client, "app/color", "4").await;
+    let _: pb::CompactionResponse = client.unary(request::COMPACT, &request::compact(last)).await.expect("compaction failed");
+    forwarder.open();
+    expect_from_all(&format!("read at revision {last}"));
+    put(&client, "app/color", "5").await;
+    expect_from_all("set app/color 5");
     for program in &programs {
         let mut lines = program.lines();
         lines.retain(|line| !line.starts_with("read at revision "));
         // Lines that result from a single read can be in any order.
-        assert!(lines.len() == 10, "{}", program.all());
+        assert!(lines.len() == 10, "{}", program.output());
         lines[..2].sort();
         lines[6..9].sort();
         let expected = [
@@ -216,28 +216,28 @@ async fn config_watch_misses_nothing() {
 /// Clients acquire the lock one at a time in FIFO order, regardless of their language.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_held_in_one_language_excludes_the_others() {
-    let members = Members::found("examples-lock");
-    let wire = Wire::steady(&members.seats.url(0));
-    let store = members._folder.join("store");
+    let members = Members::bootstrap("examples-lock");
+    let client = Wire::retrying(&members.cluster.url(0));
+    let store = members._dir.join("store");
     let mut waiting = Vec::new();
     for (n, language) in (0..).zip(languages()) {
         let endpoints = members.endpoints(n);
         waiting.push(language.start("lock", &[&endpoints, "jobs", &store.to_string_lossy(), language.name]));
-        until("the client to queue for the lock", async || below(&wire, "jobs/").await.len() == n + 1).await;
+        wait_until("the client to queue for the lock", async || get_prefix(&client, "jobs/").await.len() == n + 1).await;
     }
     let mut last = 0;
     for (n, language) in (0..).zip(languages()) {
         let mut holder = waiting.remove(0);
-        let token: i64 = holder.rest_of("locked jobs, token ").parse().expect("expected a number");
-        assert!(token > last, "{token} after {last}: {}", holder.all());
-        assert_eq!(below(&wire, "jobs/").await.len(), languages().len() - n);
+        let token: i64 = holder.expect_prefix("locked jobs, token ").parse().expect("expected a number");
+        assert!(token > last, "{token} after {last}: {}", holder.output());
+        assert_eq!(get_prefix(&client, "jobs/").await.len(), languages().len() - n);
         for other in &waiting {
             assert_eq!(other.lines(), [""; 0], "{} before {}", other.name(), holder.name());
         }
-        holder.enter();
-        holder.says(&format!("wrote {}", language.name));
-        holder.says("unlocked");
-        assert!(holder.ends().success());
+        holder.press_enter();
+        holder.expect_line(&format!("wrote {}", language.name));
+        holder.expect_line("unlocked");
+        assert!(holder.wait_for_exit().success());
         let content = std::fs::read_to_string(&store).expect("failed to read the file");
         assert_eq!(content, format!("{token}\n{}\n", language.name));
         last = token;
@@ -246,81 +246,81 @@ async fn a_lock_held_in_one_language_excludes_the_others() {
 
 /// The store rejects the fencing token of a client that lost the lock unknowingly, even if the newer holder uses another language.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_refuses_the_token_of_a_holder_that_stood_still() {
-    let folder = TempDir::new("examples-fence");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    let wire = Wire::connect(&server.client_url()).await;
+async fn store_rejects_stale_fencing_token() {
+    let dir = TempDir::new("examples-fence");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let client = Wire::connect(&server.client_url()).await;
     let all = languages();
     for (n, language) in (0..).zip(all) {
-        let (name, store) = (format!("fence{n}"), folder.join(&format!("store{n}")));
+        let (name, store) = (format!("fence{n}"), dir.join(&format!("store{n}")));
         let start =
             |language: &Language| language.start("lock", &[&server.client_url(), &name, &store.to_string_lossy(), "x"]);
         let mut stale = start(language);
-        let old = stale.rest_of(&format!("locked {name}, token "));
-        revoke(&wire, below(&wire, &format!("{name}/")).await[0].lease).await;
+        let old = stale.expect_prefix(&format!("locked {name}, token "));
+        revoke(&client, get_prefix(&client, &format!("{name}/")).await[0].lease).await;
         let mut next = start(&all[(n + 1) % all.len()]);
-        let new = next.rest_of(&format!("locked {name}, token "));
-        next.enter();
-        next.says("wrote x");
-        assert!(next.ends().success());
-        stale.enter();
-        stale.says(&format!("refused: token {old} is older than {new}"));
-        assert_eq!(stale.ends().code(), Some(1));
+        let new = next.expect_prefix(&format!("locked {name}, token "));
+        next.press_enter();
+        next.expect_line("wrote x");
+        assert!(next.wait_for_exit().success());
+        stale.press_enter();
+        stale.expect_line(&format!("refused: token {old} is older than {new}"));
+        assert_eq!(stale.wait_for_exit().code(), Some(1));
         assert_eq!(std::fs::read_to_string(&store).expect("failed to read the file"), format!("{new}\nx\n"));
     }
 }
 
 /// Candidates in all languages become leader in turn, and observers in all languages see each change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_candidate_leads_and_all_see_it() {
-    let members = Members::found("examples-election");
-    let wire = Wire::steady(&members.seats.url(0));
+async fn election_works_across_languages() {
+    let members = Members::bootstrap("examples-election");
+    let client = Wire::retrying(&members.cluster.url(0));
     let mut candidates = Vec::new();
     let observers: Vec<Program> =
         languages().iter().map(|language| language.start("election", &[&members.endpoints(0), "chief"])).collect();
     for (n, language) in (0..).zip(languages()) {
         candidates.push(language.start("election", &[&members.endpoints(n), "chief", language.name]));
-        until("the candidate to join the election", async || below(&wire, "chief/").await.len() == n + 1).await;
+        wait_until("the candidate to join the election", async || get_prefix(&client, "chief/").await.len() == n + 1).await;
     }
     for language in languages() {
         let mut leader = candidates.remove(0);
-        leader.says(&format!("elected {}", language.name));
-        observers.iter().for_each(|observer| observer.says(&format!("leader {}", language.name)));
+        leader.expect_line(&format!("elected {}", language.name));
+        observers.iter().for_each(|observer| observer.expect_line(&format!("leader {}", language.name)));
         for other in &candidates {
             assert_eq!(other.lines(), [""; 0], "{} beside {}", other.name(), leader.name());
         }
-        leader.enter();
-        leader.says("resigned");
-        assert!(leader.ends().success());
+        leader.press_enter();
+        leader.expect_line("resigned");
+        assert!(leader.wait_for_exit().success());
     }
     let names: Vec<String> = languages().iter().map(|language| format!("leader {}", language.name)).collect();
-    observers.iter().for_each(|observer| assert_eq!(observer.lines(), names, "{}", observer.all()));
+    observers.iter().for_each(|observer| assert_eq!(observer.lines(), names, "{}", observer.output()));
 }
 
 /// An election leader exits with an error when its lease is revoked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_lost_its_session_ends() {
-    let folder = TempDir::new("examples-lost");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    let wire = Wire::connect(&server.client_url()).await;
+async fn election_leader_exits_when_session_is_lost() {
+    let dir = TempDir::new("examples-lost");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let client = Wire::connect(&server.client_url()).await;
     let name = |language: &Language| format!("lost-{}", language.name);
     let start = |language: &Language| language.start("election", &[&server.client_url(), &name(language), "me"]);
     let leaders: Vec<Program> = languages().iter().map(start).collect();
     for (leader, language) in leaders.iter().zip(languages()) {
-        leader.says("elected me");
-        revoke(&wire, below(&wire, &format!("{}/", name(language))).await[0].lease).await;
+        leader.expect_line("elected me");
+        revoke(&client, get_prefix(&client, &format!("{}/", name(language))).await[0].lease).await;
     }
     for leader in leaders {
-        leader.says("lost");
-        let shown = leader.all();
-        assert!(!leader.ends().success(), "{shown}");
+        leader.expect_line("lost");
+        let shown = leader.output();
+        assert!(!leader.wait_for_exit().success(), "{shown}");
     }
 }
 
 /// Service instances registered in any language are discovered in every language, even after a member crash or a lost lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_registry_is_one_for_all_languages() {
-    let mut members = Members::found("examples-registry");
+async fn service_registry_works_across_languages() {
+    let mut members = Members::bootstrap("examples-registry");
     // All programs first connect to member 0, which is killed below.
     let endpoints = members.endpoints(0);
     let start = |language: &Language, instance: &[&str]| {
@@ -330,70 +330,70 @@ async fn a_registry_is_one_for_all_languages() {
     let address = |name: &str| format!("{name}.example:80");
     let instance = |language: &Language| start(language, &[language.name, &address(language.name)]);
     let mut instances: Vec<Program> = languages().iter().map(instance).collect();
-    let all_say = |line: &str, times| watchers.iter().for_each(|watcher| watcher.says_times(line, times));
+    let expect_from_all = |line: &str, times| watchers.iter().for_each(|watcher| watcher.expect_line_times(line, times));
     let added = |name: &str| format!("+ {name} {}", address(name));
-    languages().iter().for_each(|language| all_say(&added(language.name), 1));
-    members.seats.kill(0);
+    languages().iter().for_each(|language| expect_from_all(&added(language.name), 1));
+    members.cluster.kill(0);
     let mut late = start(&languages()[0], &["late", &address("late")]);
-    late.says(&format!("registered late {}", address("late")));
-    all_say(&added("late"), 1);
-    late.enter();
-    late.says("deregistered");
-    assert!(late.ends().success());
-    all_say("- late", 1);
+    late.expect_line(&format!("registered late {}", address("late")));
+    expect_from_all(&added("late"), 1);
+    late.press_enter();
+    late.expect_line("deregistered");
+    assert!(late.wait_for_exit().success());
+    expect_from_all("- late", 1);
     // A watcher started now also discovers the existing instances.
     let newcomer = start(&languages()[0], &[]);
-    languages().iter().for_each(|language| newcomer.says(&added(language.name)));
-    let wire = Wire::steady(&members.seats.url(1));
-    for kv in below(&wire, "shop/").await {
+    languages().iter().for_each(|language| newcomer.expect_line(&added(language.name)));
+    let client = Wire::retrying(&members.cluster.url(1));
+    for kv in get_prefix(&client, "shop/").await {
         let name = text(&kv.key).replace("shop/", "");
         let value = format!("{{\"Op\":0,\"Addr\":\"{}\",\"Metadata\":null}}", address(&name));
         assert_eq!(text(&kv.value), value, "the value should have the format of etcd's Go client");
-        revoke(&wire, kv.lease).await;
+        revoke(&client, kv.lease).await;
     }
     for language in languages() {
-        all_say(&format!("- {}", language.name), 1);
-        all_say(&added(language.name), 2);
+        expect_from_all(&format!("- {}", language.name), 1);
+        expect_from_all(&added(language.name), 2);
     }
-    instances.iter_mut().for_each(Program::enter);
+    instances.iter_mut().for_each(Program::press_enter);
     for (instance, language) in instances.into_iter().zip(languages()) {
-        instance.says("deregistered");
-        assert!(instance.ends().success());
-        all_say(&format!("- {}", language.name), 2);
+        instance.expect_line("deregistered");
+        assert!(instance.wait_for_exit().success());
+        expect_from_all(&format!("- {}", language.name), 2);
     }
-    assert_eq!(below(&wire, "shop/").await, []);
+    assert_eq!(get_prefix(&client, "shop/").await, []);
 }
 
 /// Registry watchers pick up instances that were added or removed in compacted revisions, and ignore malformed values.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_registry_is_followed_over_a_compaction() {
-    let folder = TempDir::new("examples-compacted");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    let way = Forwarder::start(&server.client_address());
-    let wire = Wire::connect(&server.client_url()).await;
+async fn registry_watchers_resync_after_compaction() {
+    let dir = TempDir::new("examples-compacted");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let forwarder = Forwarder::start(&server.client_address());
+    let client = Wire::connect(&server.client_url()).await;
     let register = async |name: &str, address: &str| {
         let value = format!("{{\"Op\":0,\"Addr\":\"{address}\",\"Metadata\":{{\"weight\":[1,\"&\"]}}}}");
-        put(&wire, &format!("shop/{name}"), &value).await
+        put(&client, &format!("shop/{name}"), &value).await
     };
     register("a", "a:1").await;
     register("b", "b:1").await;
-    put(&wire, "shop/junk", "junk").await;
-    let start = |language: &Language| language.start("registry", &[&way.url(), "shop"]);
+    put(&client, "shop/junk", "junk").await;
+    let start = |language: &Language| language.start("registry", &[&forwarder.url(), "shop"]);
     let watchers: Vec<Program> = languages().iter().map(start).collect();
-    let all_say = |line: &str| watchers.iter().for_each(|watcher| watcher.says(line));
-    ["+ a a:1", "+ b b:1"].into_iter().for_each(all_say);
-    way.cut();
-    delete(&wire, "shop/a").await;
+    let expect_from_all = |line: &str| watchers.iter().for_each(|watcher| watcher.expect_line(line));
+    ["+ a a:1", "+ b b:1"].into_iter().for_each(expect_from_all);
+    forwarder.cut();
+    delete(&client, "shop/a").await;
     register("b", "b:2").await;
     let last = register("c", "c:1").await;
-    let _: pb::CompactionResponse = wire.unary(ask::COMPACT, &ask::compact(last)).await.expect("compaction failed");
-    way.open();
-    ["- a", "+ b b:2", "+ c c:1"].into_iter().for_each(all_say);
-    put(&wire, "shop/b", "junk").await;
-    all_say("- b");
+    let _: pb::CompactionResponse = client.unary(request::COMPACT, &request::compact(last)).await.expect("compaction failed");
+    forwarder.open();
+    ["- a", "+ b b:2", "+ c c:1"].into_iter().for_each(expect_from_all);
+    put(&client, "shop/b", "junk").await;
+    expect_from_all("- b");
     for watcher in &watchers {
         let mut lines = watcher.lines();
-        assert!(lines.len() == 6, "{}", watcher.all());
+        assert!(lines.len() == 6, "{}", watcher.output());
         // Lines that result from a single read can be in any order.
         lines[..2].sort();
         lines[2..5].sort();

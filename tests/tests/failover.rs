@@ -1,8 +1,8 @@
 //! Measures how long a three-member cluster has no leader after SIGTERM (leadership transfer) and after `kill -9`. Timings are printed, and only generous upper bounds are asserted. Set `OXETCD_FAILOVERS=50` for more rounds.
 
-use oxetcd_tests::cluster::Seats;
-use oxetcd_tests::places::{count, our_etcd};
-use oxetcd_tests::recorder::{Habits, Recorder, judge};
+use oxetcd_tests::cluster::TestCluster;
+use oxetcd_tests::paths::{env_count, oxetcd_binary};
+use oxetcd_tests::recorder::{WorkloadConfig, Recorder, verify_history};
 use oxetcd_tests::temp::TempDir;
 use std::time::{Duration, Instant};
 
@@ -10,78 +10,78 @@ const BOUND: Duration = Duration::from_secs(10);
 /// Maximum failover time after a leader crash, which allows for split votes.
 const ELECTION_BOUND: Duration = Duration::from_secs(15);
 /// Logged when a member starts an election on its own. The target of a leadership transfer skips pre-vote and does not log it.
-const STANDS: &str = "became pre-candidate at term";
+const PRE_CANDIDATE_LOG: &str = "became pre-candidate at term";
 
 /// Returns how many pre-vote campaigns the running members other than `except` have started.
-fn stood(seats: &Seats, but: usize) -> usize {
-    let others = seats.running().into_iter().filter(|n| *n != but);
-    others.map(|n| seats.server(n).log().matches(STANDS).count()).sum()
+fn pre_vote_count(cluster: &TestCluster, except: usize) -> usize {
+    let others = cluster.running().into_iter().filter(|n| *n != except);
+    others.map(|n| cluster.server(n).log().matches(PRE_CANDIDATE_LOG).count()).sum()
 }
 
-fn load(seats: &Seats) -> Recorder {
+fn load(cluster: &TestCluster) -> Recorder {
     // Use a short client timeout, so that requests stuck at one member do not inflate the measured failover time.
-    let habits = Habits { clients: 8, patience: Duration::from_millis(300), ..Habits::default() };
-    Recorder::start(habits, seats.urls())
+    let workload = WorkloadConfig { clients: 8, timeout: Duration::from_millis(300), ..WorkloadConfig::default() };
+    Recorder::start(workload, cluster.urls())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_asked_to_stop_hands_over() {
-    let folder = TempDir::for_cluster("handover");
-    let mut seats = Seats::found(&vec![our_etcd(); 3], folder.path(), &[]);
-    let load = load(&seats);
-    let mut handed_over = 0;
-    for _ in 0..count("OXETCD_FAILOVERS", 3) {
-        load.progress(20, BOUND).await.expect("the workload stalled on a healthy cluster");
-        let leader = seats.leader().await;
-        let old = seats.id(leader).await;
-        let before = stood(&seats, leader);
-        let server = seats.taken(leader);
-        let began = Instant::now();
-        let gone = tokio::task::spawn_blocking(move || {
+async fn leader_transfers_leadership_on_sigterm() {
+    let dir = TempDir::for_cluster("handover");
+    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
+    let load = load(&cluster);
+    let mut transfers = 0;
+    for _ in 0..env_count("OXETCD_FAILOVERS", 3) {
+        load.wait_for_writes(20, BOUND).await.expect("the workload stalled on a healthy cluster");
+        let leader = cluster.leader().await;
+        let old = cluster.id(leader).await;
+        let before = pre_vote_count(&cluster, leader);
+        let server = cluster.take_server(leader);
+        let start = Instant::now();
+        let shutdown = tokio::task::spawn_blocking(move || {
             server.stop();
-            began.elapsed()
+            start.elapsed()
         });
-        let led = loop {
-            let status = seats.status(seats.running()[0]).await.expect("failed to get the status");
+        let failover_time = loop {
+            let status = cluster.status(cluster.running()[0]).await.expect("failed to get the status");
             if status.leader != 0 && status.leader != old {
-                break began.elapsed();
+                break start.elapsed();
             }
-            assert!(began.elapsed() < BOUND, "no new leader was elected\n{}", seats.logs());
+            assert!(start.elapsed() < BOUND, "no new leader was elected\n{}", cluster.logs());
             tokio::task::yield_now().await;
         };
-        let gone = gone.await.expect("the task panicked");
-        assert!(gone < BOUND, "the process took {gone:?} to exit");
-        handed_over += usize::from(stood(&seats, leader) == before);
-        println!("SIGTERM: new leader after {led:.1?}, process exited after {gone:.1?}");
-        seats.start(leader);
+        let shutdown = shutdown.await.expect("the task panicked");
+        assert!(shutdown < BOUND, "the process took {shutdown:?} to exit");
+        transfers += usize::from(pre_vote_count(&cluster, leader) == before);
+        println!("SIGTERM: new leader after {failover_time:.1?}, process exited after {shutdown:.1?}");
+        cluster.start(leader);
     }
     // Require only one clean transfer, because a machine stall can cause a regular election instead.
-    assert!(handed_over > 0, "no leader transferred leadership before exiting\n{}", seats.logs());
-    let judged = judge(&seats, &load.end().await).await;
-    println!("{judged:?}, {handed_over} leadership transfers");
+    assert!(transfers > 0, "no leader transferred leadership before exiting\n{}", cluster.logs());
+    let summary = verify_history(&cluster, &load.finish().await).await;
+    println!("{summary:?}, {transfers} leadership transfers");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_killed_is_replaced() {
-    let folder = TempDir::for_cluster("failover");
-    let mut seats = Seats::found(&vec![our_etcd(); 3], folder.path(), &[]);
-    let load = load(&seats);
+    let dir = TempDir::for_cluster("failover");
+    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
+    let load = load(&cluster);
     let mut times = Vec::new();
-    for _ in 0..count("OXETCD_FAILOVERS", 3) {
-        load.progress(20, BOUND).await.expect("the workload stalled on a healthy cluster");
-        let leader = seats.leader().await;
-        let began = Instant::now();
-        seats.kill(leader);
-        let served = load.progress(1, ELECTION_BOUND).await.unwrap_or_else(|e| panic!("{e}\n{}", seats.logs()));
-        times.push(served - began);
-        seats.start(leader);
+    for _ in 0..env_count("OXETCD_FAILOVERS", 3) {
+        load.wait_for_writes(20, BOUND).await.expect("the workload stalled on a healthy cluster");
+        let leader = cluster.leader().await;
+        let start = Instant::now();
+        cluster.kill(leader);
+        let served = load.wait_for_writes(1, ELECTION_BOUND).await.unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
+        times.push(served - start);
+        cluster.start(leader);
     }
-    let logs = seats.logs();
-    let told = [STANDS, "became leader at term", "raft.node: "].map(|text| logs.contains(text));
-    assert_eq!(told, [true; 3], "elections should be logged:\n{logs}");
+    let logs = cluster.logs();
+    let logged = [PRE_CANDIDATE_LOG, "became leader at term", "raft.node: "].map(|text| logs.contains(text));
+    assert_eq!(logged, [true; 3], "elections should be logged:\n{logs}");
     times.sort_unstable();
-    let at = |percent: usize| times[(times.len() * percent).div_ceil(100).max(1) - 1];
-    println!("kill -9: time to next write: p50 {:.3?}, p95 {:.3?} over {} rounds", at(50), at(95), times.len());
-    let judged = judge(&seats, &load.end().await).await;
-    println!("{judged:?}");
+    let percentile = |percent: usize| times[(times.len() * percent).div_ceil(100).max(1) - 1];
+    println!("kill -9: time to next write: p50 {:.3?}, p95 {:.3?} over {} rounds", percentile(50), percentile(95), times.len());
+    let summary = verify_history(&cluster, &load.finish().await).await;
+    println!("{summary:?}");
 }

@@ -1,7 +1,7 @@
 //! Runs Go etcd and oxetcd alternately on one data directory. Data, history and HashKV must be preserved, and Go's offline tools must accept the files. Requires `OXETCD_REFERENCE`. Set `OXETCD_FILES=200` for more seeds.
 
 use oxetcd_tests::history::History;
-use oxetcd_tests::places::{Reference, count, our_etcd};
+use oxetcd_tests::paths::{Reference, env_count, oxetcd_binary};
 use oxetcd_tests::process::{Launch, stdout_of};
 use oxetcd_tests::rng::Rng;
 use oxetcd_tests::temp::TempDir;
@@ -28,28 +28,28 @@ fn inspect(reference: &Reference, data: &Path, history: &History) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_directory_served_by_both() {
+async fn data_dir_is_interchangeable_with_go() {
     let Some(reference) = Reference::find() else { return };
-    let (ours, go) = (our_etcd(), reference.program("3.7", "etcd"));
+    let (ours, go) = (oxetcd_binary(), reference.program("3.7", "etcd"));
     let mut verified = 0;
-    for seed in 0..count("OXETCD_FILES", 10) {
+    for seed in 0..env_count("OXETCD_FILES", 10) {
         let mut rng = Rng::new(seed);
-        let folder = TempDir::new("files");
-        let data = folder.join("data");
+        let dir = TempDir::new("files");
+        let data = dir.join("data");
         let mut launch =
             Launch::new(&ours, &data).with_flags(&["--snapshot-count=100", "--snapshot-catchup-entries=20"]);
         launch.binary = if seed % 2 == 0 { ours.clone() } else { go.clone() };
         let mut history = History::new(seed);
         let mut server = launch.start();
-        history.found(&server).await;
+        history.init(&server).await;
         for _ in 0..4 {
             let load = history.load(&server, 4);
             tokio::time::sleep(Duration::from_millis(50 + rng.below(250))).await;
             if rng.one_in(2) {
                 server.kill();
-                load.end().await;
+                load.stop().await;
             } else {
-                load.end().await;
+                load.stop().await;
                 history.verify(&server).await;
                 server.stop();
             }

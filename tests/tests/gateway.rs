@@ -1,15 +1,15 @@
 //! Compares the HTTP/JSON gateway with Go etcd 3.7: all paths, errors, streams and WebSockets. Requires `OXETCD_REFERENCE`.
 
-use oxetcd_tests::conversations;
+use oxetcd_tests::differential_tests;
 use oxetcd_tests::script::gateway;
 
-conversations! {
+differential_tests! {
     flags: &["--bcrypt-cost=4"];
-    every_path_of_the_gateway => gateway::talk,
+    every_path_of_the_gateway => gateway::run,
     users_and_tokens_over_http => gateway::authentication,
 }
 
-use oxetcd_tests::places::{go_etcd, our_etcd};
+use oxetcd_tests::paths::{go_etcd, oxetcd_binary};
 use oxetcd_tests::process::Launch;
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::web;
@@ -48,61 +48,61 @@ const UPGRADE: [(&str, &str); 5] = [
     ("Sec-WebSocket-Protocol", "Bearer, nobody"),
 ];
 
-fn upgraded(address: &str, path: &str) -> web::Coming {
+fn upgraded(address: &str, path: &str) -> web::StreamingReply {
     web::open(address, "GET", path, &UPGRADE, "")
 }
 
 /// WebSockets count against the connection limit, so that they cannot exhaust the member's file descriptors.
 #[test]
-fn websockets_have_places_among_the_connections() {
+fn websockets_count_against_connection_limit() {
     const DESCRIPTORS: usize = 200;
-    const PLACES: usize = DESCRIPTORS - 150;
-    let folder = TempDir::new("websocket-places");
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
+    const MAX_CONNECTIONS: usize = DESCRIPTORS - 150;
+    let dir = TempDir::new("websocket-places");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
     let script = format!("ulimit -n {DESCRIPTORS}; exec \"$0\" \"$@\"");
     launch.wrapper = vec!["sh".into(), "-c".into(), script];
     let server = launch.start();
     let address = server.client_address();
     let fields: String = UPGRADE.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-    let ask = |_| {
+    let connect = |_| {
         let mut stream = std::net::TcpStream::connect(&address).expect("failed to connect");
         let request = format!("GET /v3/watch HTTP/1.1\r\nHost: {address}\r\n{fields}\r\n");
         stream.write_all(request.as_bytes()).expect("write failed");
         stream.set_nonblocking(true).expect("failed to make the socket nonblocking");
         stream
     };
-    let all: Vec<_> = (0..PLACES + 10).map(ask).collect();
-    let is_answered = |stream: &std::net::TcpStream| stream.peek(&mut [0]).is_ok_and(|n| n > 0);
+    let all: Vec<_> = (0..MAX_CONNECTIONS + 10).map(connect).collect();
+    let has_response = |stream: &std::net::TcpStream| stream.peek(&mut [0]).is_ok_and(|n| n > 0);
     let wait = |all: &[std::net::TcpStream], count: usize| {
-        let end = std::time::Instant::now() + std::time::Duration::from_secs(120);
-        while all.iter().filter(|stream| is_answered(stream)).count() < count {
-            assert!(std::time::Instant::now() < end, "timed out waiting for {count} upgrade responses");
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(120);
+        while all.iter().filter(|stream| has_response(stream)).count() < count {
+            assert!(std::time::Instant::now() < deadline, "timed out waiting for {count} upgrade responses");
             std::thread::sleep(std::time::Duration::from_millis(10));
         }
     };
-    wait(&all, PLACES);
+    wait(&all, MAX_CONNECTIONS);
     std::thread::sleep(std::time::Duration::from_millis(300));
-    assert_eq!(all.iter().filter(|stream| is_answered(stream)).count(), PLACES, "connections beyond the limit should wait");
+    assert_eq!(all.iter().filter(|stream| has_response(stream)).count(), MAX_CONNECTIONS, "connections beyond the limit should wait");
     // Closing the accepted connections lets the waiting ones in.
-    let (gone, left): (Vec<_>, Vec<_>) = all.into_iter().partition(is_answered);
-    drop(gone);
-    wait(&left, 10);
-    drop(left);
+    let (accepted, waiting): (Vec<_>, Vec<_>) = all.into_iter().partition(has_response);
+    drop(accepted);
+    wait(&waiting, 10);
+    drop(waiting);
     assert_eq!(web::post(&address, "/v3/kv/put", r#"{"key":"YQ==","value":"Yg=="}"#).status, 200);
 }
 
 /// Runs a WebSocket session against `binary` and returns the normalized responses.
 fn websocket(binary: &std::path::Path, label: &str) -> Vec<String> {
-    let folder = TempDir::new(label);
-    let server = Launch::new(binary, &folder.join("data")).start();
+    let dir = TempDir::new(label);
+    let server = Launch::new(binary, &dir.join("data")).start();
     let address = server.client_address();
     let mut seen = Vec::new();
     let upgrade = |path: &str| {
-        let coming = upgraded(&address, path);
-        let accept = coming.head.headers.get("sec-websocket-accept").cloned();
+        let response = upgraded(&address, path);
+        let accept = response.head.headers.get("sec-websocket-accept").cloned();
         let shown =
-            format!("{} {accept:?} {:?}", coming.head.status, coming.head.headers.get("sec-websocket-protocol"));
-        (shown, coming.into_parts().1)
+            format!("{} {accept:?} {:?}", response.head.status, response.head.headers.get("sec-websocket-protocol"));
+        (shown, response.into_parts().1)
     };
     let (head, mut watch) = upgrade("/v3/watch");
     seen.push(head);
@@ -110,36 +110,36 @@ fn websocket(binary: &std::path::Path, label: &str) -> Vec<String> {
     seen.push(read_text(&mut watch));
     web::post(&address, "/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#);
     seen.push(read_text(&mut watch));
-    let (head, mut nothing) = upgrade("/v3/nothing");
+    let (head, mut unknown_path) = upgrade("/v3/nothing");
     seen.push(head);
-    nothing.get_mut().write_all(&text_frame("{}")).expect("write failed");
-    seen.push(read_text(&mut nothing));
+    unknown_path.get_mut().write_all(&text_frame("{}")).expect("write failed");
+    seen.push(read_text(&mut unknown_path));
     let spaces = |text: String| text.replace(": ", ":").replace(", ", ",");
     // Remove digits, because IDs and terms differ between servers.
     seen.into_iter().map(spaces).map(|text| text.replace(|c: char| c.is_ascii_digit(), "")).collect()
 }
 
 #[test]
-fn websockets_carry_the_same_calls() {
-    let Some(reference) = oxetcd_tests::places::Reference::find() else { return };
-    let theirs = websocket(&reference.program("3.7", "etcd"), "websocket-go");
-    assert_eq!(websocket(&our_etcd(), "websocket-ours"), theirs);
+fn websocket_responses_match_go() {
+    let Some(reference) = oxetcd_tests::paths::Reference::find() else { return };
+    let go_result = websocket(&reference.program("3.7", "etcd"), "websocket-go");
+    assert_eq!(websocket(&oxetcd_binary(), "websocket-ours"), go_result);
 }
 
 /// An idle server-streaming call holds a connection slot, a watch and a task. These must be released when the WebSocket client disconnects.
 #[test]
-fn a_websocket_whose_client_went_away_holds_nothing() {
-    let folder = TempDir::new("websocket-gone");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+fn websocket_disconnect_releases_watch() {
+    let dir = TempDir::new("websocket-gone");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let address = server.client_address();
     let watchers = || {
         let page = web::send(&address, "GET", "/metrics", &[], "").body;
         oxetcd_tests::scrape::value(&page, "etcd_debugging_mvcc_watcher_total").expect("the metric is missing")
     };
     let wait = |count: f64| {
-        let end = std::time::Instant::now() + std::time::Duration::from_secs(120);
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(120);
         while watchers() != count {
-            assert!(std::time::Instant::now() < end, "{} watchers, not {count}", watchers());
+            assert!(std::time::Instant::now() < deadline, "{} watchers, not {count}", watchers());
             std::thread::sleep(std::time::Duration::from_millis(10));
         }
     };
@@ -152,24 +152,24 @@ fn a_websocket_whose_client_went_away_holds_nothing() {
 
 /// Unary calls work over WebSockets. Go etcd reads until the client disconnects and so never responds (docs/COMPAT.md).
 #[test]
-fn calls_with_one_answer_are_answered_over_websockets() {
-    let folder = TempDir::new("websocket-unary");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+fn unary_calls_work_over_websockets() {
+    let dir = TempDir::new("websocket-unary");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let mut put = upgraded(&server.client_address(), "/v3/kv/put").into_parts().1;
     // Send the request in two parts, because a request may span several WebSocket messages.
     for text in [r#"{"key":"Zm9v","#, r#""value":"YmFy"}"#] {
         put.get_mut().write_all(&text_frame(text)).expect("write failed");
     }
-    let answer: serde_json::Value = serde_json::from_str(&read_text(&mut put)).expect("invalid JSON");
-    assert_eq!(answer["header"]["revision"], "2");
+    let response: serde_json::Value = serde_json::from_str(&read_text(&mut put)).expect("invalid JSON");
+    assert_eq!(response["header"]["revision"], "2");
     assert_eq!(put.read_to_end(&mut Vec::new()).ok(), Some(0), "the server should close the connection after the response");
 }
 
 /// Walkthrough for clients without gRPC: writes, reads and watches using only HTTP and JSON.
 #[test]
-fn w2_any_language_works_over_plain_http() {
-    let folder = TempDir::new("walkthrough-http");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+fn walkthrough_plain_http_client() {
+    let dir = TempDir::new("walkthrough-http");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let address = server.client_address();
     let has_curl = std::process::Command::new("curl").arg("--version").output().is_ok();
     if !has_curl {
@@ -189,8 +189,8 @@ fn w2_any_language_works_over_plain_http() {
     curl("/v3/kv/put", r#"{"key": "bXlrZXk=", "value": "bXl2YWx1ZQ=="}"#);
     let event: serde_json::Value = serde_json::from_str(&watch.lines(1)[0]).expect("invalid JSON");
     assert_eq!(event["result"]["events"][0]["kv"]["value"], "bXl2YWx1ZQ==");
-    let held = curl("/v3/kv/range", r#"{"key": "bXlrZXk="}"#);
-    assert_eq!((&held["count"], &held["kvs"][0]["value"]), (&"1".into(), &"bXl2YWx1ZQ==".into()));
+    let range = curl("/v3/kv/range", r#"{"key": "bXlrZXk="}"#);
+    assert_eq!((&range["count"], &range["kvs"][0]["value"]), (&"1".into(), &"bXl2YWx1ZQ==".into()));
     assert_eq!(curl("/v3/kv/range", r#"{"key": "bXk=", "range_end": "bXo="}"#)["count"], "1");
     assert_eq!(curl("/v3/kv/deleterange", r#"{"key": "bXlrZXk="}"#)["deleted"], "1");
     let lease = curl("/v3/lease/grant", r#"{"TTL": 600}"#);
@@ -199,9 +199,9 @@ fn w2_any_language_works_over_plain_http() {
 
 /// An oversized JSON request is rejected without being buffered in full.
 #[test]
-fn a_request_without_end_is_refused() {
-    let folder = TempDir::new("gateway-endless");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&["--max-request-bytes=1000"]).start();
+fn oversized_json_request_is_rejected() {
+    let dir = TempDir::new("gateway-endless");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--max-request-bytes=1000"]).start();
     let body = format!(r#"{{"x":[{}"#, "{},".repeat(1 << 19));
     let reply = web::post(&server.client_address(), "/v3/kv/put", &body);
     assert_eq!((reply.status, &reply.json()["code"]), (429, &8.into()), "{}", reply.body);
@@ -214,10 +214,10 @@ fn a_request_without_end_is_refused() {
 
 /// Calls `check` with the client address of our server, and of Go's if it is available.
 fn on_both_servers(label: &str, flags: &[&str], check: impl Fn(&str)) {
-    for program in go_etcd("3.7").into_iter().chain([our_etcd()]) {
+    for program in go_etcd("3.7").into_iter().chain([oxetcd_binary()]) {
         println!("checking {}", program.display());
-        let folder = TempDir::new(label);
-        let server = Launch::new(&program, &folder.join("data")).with_flags(flags).start();
+        let dir = TempDir::new(label);
+        let server = Launch::new(&program, &dir.join("data")).with_flags(flags).start();
         check(&server.client_address());
     }
 }

@@ -1,26 +1,26 @@
 //! Compares the HTTP health endpoints and the host and CORS checks with Go etcd 3.7. Requires `OXETCD_REFERENCE`.
 
 mod checks {
-    use oxetcd_tests::conversations;
+    use oxetcd_tests::differential_tests;
     use oxetcd_tests::script::health;
 
-    conversations! {
+    differential_tests! {
         flags: &[];
-        health_live_and_ready => health::talk,
+        health_live_and_ready => health::run,
     }
 }
 
 mod access {
-    use oxetcd_tests::conversations;
+    use oxetcd_tests::differential_tests;
     use oxetcd_tests::script::health;
 
-    conversations! {
+    differential_tests! {
         flags: &["--host-whitelist=good.example", "--cors=http://good.example:8000"];
         hosts_and_origins => health::access,
     }
 
-    conversations! {
+    differential_tests! {
         flags: &["--enable-grpc-gateway=false"];
-        without_the_gateway => health::talk_without_gateway,
+        without_the_gateway => health::run_without_gateway,
     }
 }

@@ -1,7 +1,7 @@
 //! Kills the server at random points under load. After each restart, every acknowledged write must be present and the store must match a model. Set `OXETCD_KILLS=300` for more rounds.
 
 use oxetcd_tests::history::History;
-use oxetcd_tests::places::{count, our_etcd};
+use oxetcd_tests::paths::{env_count, oxetcd_binary};
 use oxetcd_tests::process::Launch;
 use oxetcd_tests::rng::Rng;
 use oxetcd_tests::temp::TempDir;
@@ -9,11 +9,11 @@ use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_write_is_lost() {
-    let seed = count("OXETCD_SEED", 1);
+    let seed = env_count("OXETCD_SEED", 1);
     let mut rng = Rng::new(seed);
-    let folder = TempDir::new("kills");
+    let dir = TempDir::new("kills");
     // Use small limits so that raft log truncation, raft snapshots, compactions and backend flushes all occur between kills.
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[
         "--snapshot-count=200",
         "--snapshot-catchup-entries=50",
         "--compaction-batch-limit=20",
@@ -21,13 +21,13 @@ async fn no_acknowledged_write_is_lost() {
     ]);
     let mut history = History::new(seed);
     let mut server = launch.start();
-    history.found(&server).await;
-    let kills = count("OXETCD_KILLS", 15);
+    history.init(&server).await;
+    let kills = env_count("OXETCD_KILLS", 15);
     for _ in 0..kills {
         let load = history.load(&server, 8);
         tokio::time::sleep(Duration::from_millis(20 + rng.below(600))).await;
         server.kill();
-        load.end().await;
+        load.stop().await;
         server = launch.start();
         history.verify(&server).await;
     }

@@ -1,13 +1,13 @@
 //! Compares the metric names, types, labels and buckets on `/metrics` with Go etcd 3.7 after the same requests. `testdata/metrics/differences.txt` lists each known difference with its reason. Requires `OXETCD_REFERENCE`.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_tests::cluster::{PATIENCE, Seats};
-use oxetcd_tests::places::{Reference, our_etcd};
+use oxetcd_tests::cluster::{CLUSTER_TIMEOUT, TestCluster};
+use oxetcd_tests::paths::{Reference, oxetcd_binary};
 use oxetcd_tests::process::{Launch, Server};
 use oxetcd_tests::scrape::{differences, value};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
-use oxetcd_tests::{ask, web};
+use oxetcd_tests::{request, web};
 use prost::Message as _;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
@@ -40,8 +40,8 @@ const LOAD: &[(&str, &str)] = &[
     ("maintenance/alarm", r#"{"action":"ACTIVATE","alarm":"NOSPACE","memberID":5}"#),
 ];
 
-fn served(binary: &Path, folder: &TempDir) -> Server {
-    Launch::new(binary, &folder.join("data")).with_flags(&["--metrics=extensive"]).start()
+fn start_server(binary: &Path, dir: &TempDir) -> Server {
+    Launch::new(binary, &dir.join("data")).with_flags(&["--metrics=extensive"]).start()
 }
 
 fn page_after_load(server: &Server) -> String {
@@ -56,12 +56,12 @@ fn page_after_load(server: &Server) -> String {
 }
 
 #[test]
-fn names_types_labels_and_buckets_are_go_etcds_but_for_those_explained() {
+fn metric_schema_matches_go_except_known_differences() {
     let Some(reference) = Reference::find() else { return };
-    let (theirs, ours) = (TempDir::new("metrics-go"), TempDir::new("metrics-ours"));
-    let theirs = page_after_load(&served(&reference.program("3.7", "etcd"), &theirs));
-    let ours = page_after_load(&served(&our_etcd(), &ours));
-    let found: BTreeSet<String> = differences(&theirs, &ours).into_iter().collect();
+    let (go, ours) = (TempDir::new("metrics-go"), TempDir::new("metrics-ours"));
+    let go = page_after_load(&start_server(&reference.program("3.7", "etcd"), &go));
+    let ours = page_after_load(&start_server(&oxetcd_binary(), &ours));
+    let found: BTreeSet<String> = differences(&go, &ours).into_iter().collect();
     let rows = DIFFERENCES.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
     let explained: BTreeSet<String> = rows
         .map(|row| {
@@ -116,83 +116,83 @@ fn counts(page: &str) -> BTreeSet<(String, String)> {
 }
 
 /// Requests that are sent with an invalid auth token.
-const STRANGE: &[(&str, &str)] = &[
+const INVALID_TOKEN_REQUESTS: &[(&str, &str)] = &[
     ("kv/range", r#"{"key":"YQ=="}"#),
     ("kv/put", r#"{"key":"YQ=="}"#),
     ("kv/txn", r#"{"success":[{"request_range":{"key":"YQ=="}}]}"#),
 ];
-const NOBODY: &[(&str, &str)] = &[];
-const STRANGER: &[(&str, &str)] = &[("Authorization", "nobody.7")];
+const NO_HEADERS: &[(&str, &str)] = &[];
+const INVALID_TOKEN_HEADER: &[(&str, &str)] = &[("Authorization", "nobody.7")];
 
 #[test]
-fn refused_calls_are_counted_as_gos() {
+fn rejected_requests_are_counted_as_in_go() {
     let Some(reference) = Reference::find() else { return };
     let counted = |binary: &Path, label: &str| {
-        let folder = TempDir::new(label);
-        let server = Launch::new(binary, &folder.join("data")).with_flags(&["--bcrypt-cost=4"]).start();
+        let dir = TempDir::new(label);
+        let server = Launch::new(binary, &dir.join("data")).with_flags(&["--bcrypt-cost=4"]).start();
         let page = || counts(&web::send(&server.client_address(), "GET", "/metrics", &[], "").body);
         let mut before = page();
-        let mut told = Vec::new();
-        let calls = REFUSED.iter().map(|call| (call, NOBODY)).chain(STRANGE.iter().map(|call| (call, STRANGER)));
+        let mut changes = Vec::new();
+        let calls = REFUSED.iter().map(|call| (call, NO_HEADERS)).chain(INVALID_TOKEN_REQUESTS.iter().map(|call| (call, INVALID_TOKEN_HEADER)));
         for ((path, body), headers) in calls {
             let status = web::send(&server.client_address(), "POST", &format!("/v3/{path}"), headers, body).status;
             let after = page();
             let changed: Vec<_> = after.difference(&before).collect();
-            told.push(format!("{path} {body} {status}: {changed:?}"));
+            changes.push(format!("{path} {body} {status}: {changed:?}"));
             before = after;
         }
-        told
+        changes
     };
-    let (theirs, ours) = (counted(&reference.program("3.7", "etcd"), "refused-go"), counted(&our_etcd(), "refused"));
-    for (theirs, ours) in theirs.iter().zip(&ours) {
-        assert_eq!(ours, theirs);
+    let (go, ours) = (counted(&reference.program("3.7", "etcd"), "refused-go"), counted(&oxetcd_binary(), "refused"));
+    for (go, ours) in go.iter().zip(&ours) {
+        assert_eq!(ours, go);
     }
 }
 
 /// Compares peer network metrics with Go etcd's, and checks that a paused leader counts its late heartbeats.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_tell_of_one_another_as_gos_do() {
+async fn peer_metrics_match_go() {
     let Some(reference) = Reference::find() else { return };
     let mut pages = Vec::new();
-    for binary in [reference.program("3.7", "etcd"), our_etcd()] {
-        let folder = TempDir::for_cluster("metrics-peers");
-        let seats = Seats::found(&vec![binary; 3], folder.path(), &["--election-timeout=5000"]);
-        seats.agree().await;
-        let leader = seats.leader().await;
-        let address = seats.server(leader).client_address();
+    for binary in [reference.program("3.7", "etcd"), oxetcd_binary()] {
+        let dir = TempDir::for_cluster("metrics-peers");
+        let cluster = TestCluster::bootstrap(&vec![binary; 3], dir.path(), &["--election-timeout=5000"]);
+        cluster.assert_consistent().await;
+        let leader = cluster.leader().await;
+        let address = cluster.server(leader).client_address();
         let page = || web::send(&address, "GET", "/metrics", &[], "").body;
-        let late = || value(&page(), "etcd_server_heartbeat_send_failures_total").expect("the metric is missing");
-        let end = Instant::now() + PATIENCE;
-        let before = late();
-        while late() <= before {
-            assert!(Instant::now() < end, "no late heartbeat was counted\n{}", seats.logs());
-            seats.server(leader).pause();
+        let heartbeat_failures = || value(&page(), "etcd_server_heartbeat_send_failures_total").expect("the metric is missing");
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        let before = heartbeat_failures();
+        while heartbeat_failures() <= before {
+            assert!(Instant::now() < deadline, "no late heartbeat was counted\n{}", cluster.logs());
+            cluster.server(leader).pause();
             tokio::time::sleep(Duration::from_millis(500)).await;
-            seats.server(leader).signal(Signal::CONT);
+            cluster.server(leader).signal(Signal::CONT);
         }
         pages.push(page());
     }
     // These metrics may be absent: the round-trip time is probed every 30 s, and the others appear only after a failure.
-    const NOT_ALWAYS: [&str; 4] = [
+    const CONDITIONAL_METRICS: [&str; 4] = [
         "etcd_network_peer_round_trip_time_seconds",
         "etcd_network_peer_sent_failures_total",
         "etcd_network_peer_received_failures_total",
         "etcd_network_disconnected_peers_total",
     ];
-    let is_early = |line: &String| NOT_ALWAYS.iter().any(|name| line.starts_with(name));
+    let is_conditional = |line: &String| CONDITIONAL_METRICS.iter().any(|name| line.starts_with(name));
     let found = differences(&pages[0], &pages[1]).into_iter().filter(|line| line.starts_with("etcd_network_"));
-    let found: Vec<String> = found.filter(|line| !is_early(line)).collect();
+    let found: Vec<String> = found.filter(|line| !is_conditional(line)).collect();
     assert!(found.is_empty(), "{found:#?}");
 }
 
 #[test]
-fn what_was_done_is_counted() {
-    let folder = TempDir::new("metrics-counts");
+fn requests_update_metrics() {
+    let dir = TempDir::new("metrics-counts");
     let flags = ["--metrics=extensive", "--snapshot-count=5"];
-    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&flags).start();
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&flags).start();
     let before = web::send(&server.client_address(), "GET", "/metrics", &[], "").body;
     let page = page_after_load(&server);
-    let grown = |series: &str| value(&page, series).unwrap_or(0.0) - value(&before, series).unwrap_or(0.0);
+    let increase = |series: &str| value(&page, series).unwrap_or(0.0) - value(&before, series).unwrap_or(0.0);
     for (series, count) in [
         ("etcd_mvcc_put_total", 3.0),
         ("etcd_mvcc_delete_total", 1.0),
@@ -219,8 +219,8 @@ fn what_was_done_is_counted() {
             1.0,
         ),
     ] {
-        let exact = (grown(series) - count).abs() < 0.5;
-        assert!(exact, "{series}: {} instead of {count}", grown(series));
+        let exact = (increase(series) - count).abs() < 0.5;
+        assert!(exact, "{series}: {} instead of {count}", increase(series));
     }
     for series in [
         "etcd_disk_wal_fsync_duration_seconds_count",
@@ -243,31 +243,31 @@ fn what_was_done_is_counted() {
 }
 
 #[test]
-fn how_long_calls_take_is_told_where_it_was_asked_for() {
-    for (metrics, told) in [("basic", false), ("extensive", true)] {
-        let folder = TempDir::new("metrics-times");
+fn grpc_latency_histogram_requires_extensive_metrics() {
+    for (metrics, expected) in [("basic", false), ("extensive", true)] {
+        let dir = TempDir::new("metrics-times");
         let flag = format!("--metrics={metrics}");
-        let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[&flag]).start();
-        assert_eq!(page_after_load(&server).contains("grpc_server_handling_seconds"), told, "{metrics}");
+        let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[&flag]).start();
+        assert_eq!(page_after_load(&server).contains("grpc_server_handling_seconds"), expected, "{metrics}");
     }
 }
 
 #[tokio::test]
-async fn streams_that_fail_are_counted_and_so_are_notifications_of_progress() {
-    let folder = TempDir::new("metrics-streams");
-    let server = served(&our_etcd(), &folder);
-    let wire = Wire::connect(&server.client_url()).await;
+async fn stream_failures_and_progress_notifications_are_counted() {
+    let dir = TempDir::new("metrics-streams");
+    let server = start_server(&oxetcd_binary(), &dir);
+    let client = Wire::connect(&server.client_url()).await;
     let counted = |series: &str| value(&web::send(&server.client_address(), "GET", "/metrics", &[], "").body, series);
-    for (api, path) in [("watch", ask::WATCH), ("lease-keepalive", ask::KEEP_ALIVE)] {
-        let mut stream = wire.stream(path, bytes::Bytes::from_static(b"\xff"), &[]);
+    for (api, path) in [("watch", request::WATCH), ("lease-keepalive", request::KEEP_ALIVE)] {
+        let mut stream = client.stream(path, bytes::Bytes::from_static(b"\xff"), &[]);
         stream.next::<pb::WatchResponse>().await.expect_err("an undecodable message should fail the stream");
         let series = format!("etcd_network_server_stream_failures_total{{API=\"{api}\",Type=\"receive\"}}");
         assert_eq!(counted(&series), Some(1.0), "{series}");
     }
-    let watch = ask::create(ask::watch("k", ""));
-    let mut stream = wire.stream(ask::WATCH, watch.encode_to_vec().into(), &[]);
+    let watch = request::create(request::watch("k", ""));
+    let mut stream = client.stream(request::WATCH, watch.encode_to_vec().into(), &[]);
     stream.next::<pb::WatchResponse>().await.expect("failed to create the watch");
-    stream.send(&ask::progress());
+    stream.send(&request::progress());
     stream.next::<pb::WatchResponse>().await.expect("expected a progress notification");
     let series = "etcd_debugging_server_watch_send_loop_progress_duration_seconds_count";
     assert_eq!(counted(series), Some(1.0), "{series}");
@@ -275,9 +275,9 @@ async fn streams_that_fail_are_counted_and_so_are_notifications_of_progress() {
 
 /// Tests three separate listeners: metrics and health without a host check, HTTP only, and gRPC only.
 #[tokio::test]
-async fn metrics_and_http_can_have_addresses_of_their_own() {
-    let folder = TempDir::new("metrics-apart");
-    let spare = Launch::new(&our_etcd(), &folder.join("unused"));
+async fn metrics_and_http_can_use_separate_listeners() {
+    let dir = TempDir::new("metrics-apart");
+    let spare = Launch::new(&oxetcd_binary(), &dir.join("unused"));
     let (metrics, http) = (format!("127.0.0.1:{}", spare.client_port), format!("127.0.0.1:{}", spare.peer_port));
     let flags = [
         format!("--listen-metrics-urls=http://{metrics}"),
@@ -285,7 +285,7 @@ async fn metrics_and_http_can_have_addresses_of_their_own() {
         "--host-whitelist=nobody.example".to_owned(),
     ];
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&flags).start();
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&flags).start();
     for path in ["/metrics", "/health", "/livez", "/readyz?verbose"] {
         let reply = web::send(&metrics, "GET", path, &[("Origin", "http://a.example")], "");
         assert_eq!((reply.status, reply.headers.get("access-control-allow-origin")), (200, None), "{path}");
@@ -295,8 +295,8 @@ async fn metrics_and_http_can_have_addresses_of_their_own() {
     }
     assert_eq!(web::send(&http, "GET", "/health", &[], "").status, 421);
     assert_eq!(web::send(&http, "GET", "/health", &[("Host", "nobody.example:1")], "").status, 200);
-    let wire = Wire::connect(&server.client_url()).await;
-    let put: Result<pb::PutResponse, _> = wire.unary(ask::PUT, &ask::put("k", "v")).await;
+    let client = Wire::connect(&server.client_url()).await;
+    let put: Result<pb::PutResponse, _> = client.unary(request::PUT, &request::put("k", "v")).await;
     put.expect("the client port should serve gRPC");
 }
 
@@ -315,9 +315,9 @@ struct EncodedFamily {
 fn accept_selects_the_protobuf_format_as_in_go() {
     const PROTOBUF: &str =
         "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited";
-    for program in [our_etcd()].into_iter().chain(Reference::find().map(|go| go.program("3.7", "etcd"))) {
-        let folder = TempDir::new("metrics-protobuf");
-        let server = served(&program, &folder);
+    for program in [oxetcd_binary()].into_iter().chain(Reference::find().map(|go| go.program("3.7", "etcd"))) {
+        let dir = TempDir::new("metrics-protobuf");
+        let server = start_server(&program, &dir);
         let scrape =
             |accept: &str| web::open(&server.client_address(), "GET", "/metrics", &[("Accept", accept)], "").bytes();
         for (accept, expected) in [

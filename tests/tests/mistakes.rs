@@ -2,72 +2,72 @@
 
 mod tools;
 
-use oxetcd_tests::certs::{Authority, Pair, Wish};
-use oxetcd_tests::cluster::{Seats, with_learner};
+use oxetcd_tests::certs::{TestCa, CertPair, CertSpec};
+use oxetcd_tests::cluster::{TestCluster, with_learner};
 use oxetcd_tests::net;
-use oxetcd_tests::places::{Reference, our_etcd};
+use oxetcd_tests::paths::{Reference, oxetcd_binary};
 use oxetcd_tests::process::{Launch, Server, free_ports};
 use oxetcd_tests::temp::TempDir;
 use std::io::{BufRead as _, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use tools::{HINT, Said, ask, insist, our_etcdctl, until, without_hints, words};
+use tools::{HINT, ToolOutput, run_tool, retry_on_election, our_etcdctl, wait_until, without_hints, split_args};
 
-const HERE: &[&str] = &["localhost", "127.0.0.1"];
+const LOCAL_HOSTS: &[&str] = &["localhost", "127.0.0.1"];
 /// Sets the minimum bcrypt cost to keep password hashing fast.
-const QUICK: &str = "--bcrypt-cost=4";
-const PATIENCE: Duration = Duration::from_secs(120);
+const MIN_BCRYPT_COST: &str = "--bcrypt-cost=4";
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// A short command timeout. If a stalled machine prevents the diagnosis in that time, the test retries.
-const SOON: &str = "--command-timeout=2s";
+const SHORT_TIMEOUT: &str = "--command-timeout=2s";
 /// An expired JWT with a dummy signature, whose only claim is `{"exp":1000000000}`.
-const ENDED_TOKEN: &str = "eyJhbGciOiJSUzI1NiJ9.eyJleHAiOjEwMDAwMDAwMDB9.c2ln";
+const EXPIRED_TOKEN: &str = "eyJhbGciOiJSUzI1NiJ9.eyJleHAiOjEwMDAwMDAwMDB9.c2ln";
 
 /// A test case: a failing command and the strings that its hints must contain.
 struct Mistake<'a> {
-    what: &'a str,
+    name: &'a str,
     line: String,
     input: Vec<u8>,
-    says: Vec<String>,
+    expected: Vec<String>,
 }
 
-fn mistake<'a>(what: &'a str, line: impl Into<String>, says: &[&str]) -> Mistake<'a> {
-    let says = says.iter().map(|text| (*text).to_owned()).collect();
-    Mistake { what, line: line.into(), input: Vec::new(), says }
+fn mistake<'a>(name: &'a str, line: impl Into<String>, expected: &[&str]) -> Mistake<'a> {
+    let expected = expected.iter().map(|text| (*text).to_owned()).collect();
+    Mistake { name, line: line.into(), input: Vec::new(), expected }
 }
 
 /// Checks all cases concurrently, because most of them wait for their command timeout.
-fn assert_hints(folder: &Path, mistakes: &[Mistake<'_>]) {
+fn assert_hints(dir: &Path, mistakes: &[Mistake<'_>]) {
     std::thread::scope(|scope| {
         for mistake in mistakes {
-            scope.spawn(move || assert_hint(folder, mistake));
+            scope.spawn(move || assert_hint(dir, mistake));
         }
     });
 }
 
-fn assert_hint(folder: &Path, mistake: &Mistake<'_>) {
-    let end = Instant::now() + PATIENCE;
+fn assert_hint(dir: &Path, mistake: &Mistake<'_>) {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let said = ask(&our_etcdctl(), folder, &[], &words(&mistake.line), &mistake.input);
-        let what = mistake.what;
-        assert!(said.code.is_some_and(|code| code != 0), "{what}: {said:?}");
-        assert!(!said.err.contains("secret"), "{what}: {}", said.err);
-        let (own, hints) = split(&said.err);
-        if mistake.says.iter().all(|text| hints.contains(text)) {
-            let last = said.err.lines().last().unwrap_or_default();
+        let output = run_tool(&our_etcdctl(), dir, &[], &split_args(&mistake.line), &mistake.input);
+        let name = mistake.name;
+        assert!(output.code.is_some_and(|code| code != 0), "{name}: {output:?}");
+        assert!(!output.err.contains("secret"), "{name}: {}", output.err);
+        let (errors, hints) = split(&output.err);
+        if mistake.expected.iter().all(|text| hints.contains(text)) {
+            let last = output.err.lines().last().unwrap_or_default();
             assert!(
-                last.starts_with("Error: ") || !own.contains("Error: "),
-                "{what}: the error is not last: {}",
-                said.err
+                last.starts_with("Error: ") || !errors.contains("Error: "),
+                "{name}: the error is not last: {}",
+                output.err
             );
             assert!(
-                ["Error: ", "is unhealthy", "Failed to "].iter().any(|text| own.contains(text)),
-                "{what}: {}",
-                said.err
+                ["Error: ", "is unhealthy", "Failed to "].iter().any(|text| errors.contains(text)),
+                "{name}: {}",
+                output.err
             );
             return;
         }
-        assert!(Instant::now() < end, "{what}: expected all of {:?} in\n{}", mistake.says, said.err);
+        assert!(Instant::now() < deadline, "{name}: expected all of {:?} in\n{}", mistake.expected, output.err);
     }
 }
 
@@ -77,14 +77,14 @@ fn split(err: &str) -> (String, String) {
 }
 
 /// Starts a server with TLS on its client port.
-fn secure(folder: &Path, data: &str, pair: &Pair, flags: &[&str]) -> Server {
+fn start_tls_server(dir: &Path, data: &str, pair: &CertPair, flags: &[&str]) -> Server {
     let pair = pair.flags("cert-file", "key-file");
-    let launch = Launch::new(&our_etcd(), &folder.join(data)).with_tls(true, false);
+    let launch = Launch::new(&oxetcd_binary(), &dir.join(data)).with_tls(true, false);
     launch.with_flags(&[pair[0].as_str(), pair[1].as_str()]).with_flags(flags).start()
 }
 
 /// Returns a local port with no listener.
-fn dead() -> u16 {
+fn unused_port() -> u16 {
     free_ports().0
 }
 
@@ -111,10 +111,10 @@ fn full_queue() -> (rustix::fd::OwnedFd, Vec<TcpStream>, SocketAddr) {
 }
 
 #[test]
-fn a_wrong_address_is_told_from_a_silent_one() {
-    let folder = TempDir::new("mistakes-address");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    let (here, dead) = (server.client_address(), dead());
+fn hints_distinguish_connection_failures() {
+    let dir = TempDir::new("mistakes-address");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let (endpoint, dead_port) = (server.client_address(), unused_port());
     let silent = TcpListener::bind("127.0.0.1:0").expect("failed to bind the socket");
     let silent = silent.local_addr().expect("the socket has no local address");
     let web = listener(|mut stream| {
@@ -123,24 +123,24 @@ fn a_wrong_address_is_told_from_a_silent_one() {
     });
     let closing = listener(drop);
     let (_socket, _waiting, full) = full_queue();
-    let put = |endpoint: &str| format!("--endpoints={endpoint} {SOON} put a b");
+    let put = |endpoint: &str| format!("--endpoints={endpoint} {SHORT_TIMEOUT} put a b");
     assert_hints(
-        folder.path(),
+        dir.path(),
         &[
             mistake(
                 "refused",
-                put(&format!("127.0.0.1:{dead}")),
+                put(&format!("127.0.0.1:{dead_port}")),
                 &[
-                    &format!("hint: 127.0.0.1:{dead}: connection refused;"),
+                    &format!("hint: 127.0.0.1:{dead_port}: connection refused;"),
                     "--endpoints=HOST:2379",
                 ],
             ),
-            mistake("refused, as JSON", put(&format!("127.0.0.1:{dead}")) + " -w json", &["connection refused"]),
+            mistake("refused, as JSON", put(&format!("127.0.0.1:{dead_port}")) + " -w json", &["connection refused"]),
             mistake(
                 "each endpoint has its line",
-                put(&format!("127.0.0.1:{dead},{web}")),
+                put(&format!("127.0.0.1:{dead_port},{web}")),
                 &[
-                    &format!("hint: 127.0.0.1:{dead}: connection refused;"),
+                    &format!("hint: 127.0.0.1:{dead_port}: connection refused;"),
                     &format!("hint: {web}: this HTTP server is not an etcd"),
                 ],
             ),
@@ -163,42 +163,42 @@ fn a_wrong_address_is_told_from_a_silent_one() {
             mistake("connection closed immediately", put(&closing.to_string()), &["closed the connection without responding"]),
             mistake(
                 "TLS to a plain server",
-                put(&format!("https://{here}")) + " --insecure-skip-tls-verify",
-                &["does not use TLS", &format!("--endpoints=http://{here}")],
+                put(&format!("https://{endpoint}")) + " --insecure-skip-tls-verify",
+                &["does not use TLS", &format!("--endpoints=http://{endpoint}")],
             ),
             mistake(
                 "health",
-                format!("--endpoints=127.0.0.1:{dead} {SOON} endpoint health"),
+                format!("--endpoints=127.0.0.1:{dead_port} {SHORT_TIMEOUT} endpoint health"),
                 &["connection refused; start the member"],
             ),
         ],
     );
-    let fine =
-        insist(|| ask(&our_etcdctl(), folder.path(), &[], &words(&put(&format!("127.0.0.1:{dead},{here}"))), b""));
-    assert!(fine.code == Some(0) && !fine.err.contains(HINT), "the command should succeed without a hint: {fine:?}");
+    let output =
+        retry_on_election(|| run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&put(&format!("127.0.0.1:{dead_port},{endpoint}"))), b""));
+    assert!(output.code == Some(0) && !output.err.contains(HINT), "the command should succeed without a hint: {output:?}");
 }
 
 #[test]
-fn each_fault_of_a_certificate_has_its_cure() {
-    let folder = TempDir::new("mistakes-tls");
-    let folder = folder.path();
-    let (ca, others) = (Authority::new(folder, "ca"), Authority::new(folder, "other-ca"));
-    let good = ca.issue(&Wish::both("good", "etcd", HERE));
-    let ended = ca.issue(&Wish { days: Some((-30, -3)), ..Wish::both("ended", "etcd", HERE) });
-    let early = ca.issue(&Wish { days: Some((2, 30)), ..Wish::both("early", "etcd", HERE) });
-    let elsewhere = ca.issue(&Wish::both("elsewhere", "etcd", &["one.example.com", "10.0.0.7"]));
-    ca.issue(&Wish { days: Some((-30, -3)), ..Wish::client("late-client", "root") });
-    others.issue(&Wish::client("stranger", "root"));
+fn certificate_errors_have_specific_hints() {
+    let dir = TempDir::new("mistakes-tls");
+    let dir = dir.path();
+    let (ca, other_ca) = (TestCa::new(dir, "ca"), TestCa::new(dir, "other-ca"));
+    let good = ca.issue(&CertSpec::both("good", "etcd", LOCAL_HOSTS));
+    let expired = ca.issue(&CertSpec { days: Some((-30, -3)), ..CertSpec::both("ended", "etcd", LOCAL_HOSTS) });
+    let not_yet_valid = ca.issue(&CertSpec { days: Some((2, 30)), ..CertSpec::both("early", "etcd", LOCAL_HOSTS) });
+    let wrong_host = ca.issue(&CertSpec::both("elsewhere", "etcd", &["one.example.com", "10.0.0.7"]));
+    ca.issue(&CertSpec { days: Some((-30, -3)), ..CertSpec::client("late-client", "root") });
+    other_ca.issue(&CertSpec::client("stranger", "root"));
     let trust = format!("--trusted-ca-file={}", ca.file());
-    let server = secure(folder, "open", &good, &[]);
-    let strict = secure(folder, "strict", &good, &["--client-cert-auth", &trust]);
-    let servers = [&ended, &early, &elsewhere].map(|pair| secure(folder, &format!("of-{}", pair.serial), pair, &[]));
-    let put = |url: String, flags: &str| format!("--endpoints={url} {flags} {SOON} put a b");
-    let [late, young, misnamed] = servers.each_ref().map(|server| put(server.client_url(), "--cacert=ca.crt"));
-    let shows = |name: &str| format!("--cacert=ca.crt --cert={name}.crt --key={name}.key");
+    let server = start_tls_server(dir, "open", &good, &[]);
+    let strict = start_tls_server(dir, "strict", &good, &["--client-cert-auth", &trust]);
+    let servers = [&expired, &not_yet_valid, &wrong_host].map(|pair| start_tls_server(dir, &format!("of-{}", pair.serial), pair, &[]));
+    let put = |url: String, flags: &str| format!("--endpoints={url} {flags} {SHORT_TIMEOUT} put a b");
+    let [put_expired, put_not_yet_valid, put_wrong_host] = servers.each_ref().map(|server| put(server.client_url(), "--cacert=ca.crt"));
+    let cert_flags = |name: &str| format!("--cacert=ca.crt --cert={name}.crt --key={name}.key");
     let bare = server.client_address();
     assert_hints(
-        folder,
+        dir,
         &[
             mistake(
                 "plain text to TLS",
@@ -212,11 +212,11 @@ fn each_fault_of_a_certificate_has_its_cure() {
                 put(server.client_url(), "--cacert=other-ca.crt"),
                 &["signed by \"ca\", which is not in other-ca.crt", "--cacert=FILE"],
             ),
-            mistake("expired certificate", late, &["server certificate expired 3 days ago, at 20", "(valid from 20"]),
-            mistake("certificate not yet valid", young, &["server certificate is not valid before 20", "a clock may be wrong"]),
+            mistake("expired certificate", put_expired, &["server certificate expired 3 days ago, at 20", "(valid from 20"]),
+            mistake("certificate not yet valid", put_not_yet_valid, &["server certificate is not valid before 20", "a clock may be wrong"]),
             mistake(
                 "certificate for another host",
-                misnamed,
+                put_wrong_host,
                 &[
                     "server certificate is valid for one.example.com, 10.0.0.7, not for 127.0.0.1",
                     "--endpoints=https://one.example.com:PORT",
@@ -229,12 +229,12 @@ fn each_fault_of_a_certificate_has_its_cure() {
             ),
             mistake(
                 "client certificate from an untrusted CA",
-                put(strict.client_url(), &shows("stranger")),
+                put(strict.client_url(), &cert_flags("stranger")),
                 &["rejected the client certificate stranger.crt, which is signed by \"other-ca\""],
             ),
             mistake(
                 "expired client certificate",
-                put(strict.client_url(), &shows("late-client")),
+                put(strict.client_url(), &cert_flags("late-client")),
                 &["rejected the client certificate late-client.crt, which expired 3 days ago"],
             ),
         ],
@@ -242,21 +242,21 @@ fn each_fault_of_a_certificate_has_its_cure() {
 }
 
 /// Runs etcdctl commands and asserts that they succeed.
-fn done(folder: &Path, endpoint: &str, lines: &[&str]) {
+fn etcdctl_ok(dir: &Path, endpoint: &str, lines: &[&str]) {
     for line in lines {
-        let said = insist(|| ask(&our_etcdctl(), folder, &[], &words(&format!("--endpoints={endpoint} {line}")), b""));
-        assert_eq!(said.code, Some(0), "{line}: {said:?}");
+        let output = retry_on_election(|| run_tool(&our_etcdctl(), dir, &[], &split_args(&format!("--endpoints={endpoint} {line}")), b""));
+        assert_eq!(output.code, Some(0), "{line}: {output:?}");
     }
 }
 
 #[test]
-fn what_a_user_may_not_do_names_who_may() {
-    let folder = TempDir::new("mistakes-users");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[QUICK]).start();
-    let here = server.client_address();
-    done(
-        folder.path(),
-        &here,
+fn auth_errors_have_specific_hints() {
+    let dir = TempDir::new("mistakes-users");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST]).start();
+    let endpoint = server.client_address();
+    etcdctl_ok(
+        dir.path(),
+        &endpoint,
         &[
             "user add root --new-user-password=rootsecret",
             "user add bob --new-user-password=bobsecret",
@@ -266,10 +266,10 @@ fn what_a_user_may_not_do_names_who_may() {
             "auth enable",
         ],
     );
-    let line = |rest: &str| format!("--endpoints={here} --command-timeout=30s {rest}");
+    let line = |rest: &str| format!("--endpoints={endpoint} --command-timeout=30s {rest}");
     let bob = "--user=bob:bobsecret";
     assert_hints(
-        folder.path(),
+        dir.path(),
         &[
             mistake("no user", line("get a"), &["authentication is enabled; pass --user=NAME"]),
             mistake("no password", line("--user=bob get a"), &["--user has no password"]),
@@ -308,7 +308,7 @@ fn what_a_user_may_not_do_names_who_may() {
             ),
             mistake(
                 "expired token",
-                line(&format!("--auth-jwt-token={ENDED_TOKEN} get a")),
+                line(&format!("--auth-jwt-token={EXPIRED_TOKEN} get a")),
                 &["the token expired at 2001-09-09T01:46:40Z"],
             ),
         ],
@@ -316,28 +316,28 @@ fn what_a_user_may_not_do_names_who_may() {
 }
 
 /// Sends puts until the backend quota is exceeded.
-fn fill(folder: &Path, endpoint: &str) {
+fn fill(dir: &Path, endpoint: &str) {
     let value = vec![b'v'; 100_000];
-    until("a full database", || {
-        let line = words(&format!("--endpoints={endpoint} --command-timeout=30s put filler"));
-        let said = ask(&our_etcdctl(), folder, &[], &line, &value);
-        assert!(said.code == Some(0) || said.err.contains("database space exceeded"), "{said:?}");
-        (said.code != Some(0)).then_some(())
+    wait_until("a full database", || {
+        let line = split_args(&format!("--endpoints={endpoint} --command-timeout=30s put filler"));
+        let output = run_tool(&our_etcdctl(), dir, &[], &line, &value);
+        assert!(output.code == Some(0) || output.err.contains("database space exceeded"), "{output:?}");
+        (output.code != Some(0)).then_some(())
     });
 }
 
 #[test]
-fn what_is_too_large_or_full_is_told_with_sizes_and_flags() {
-    let folder = TempDir::new("mistakes-sizes");
+fn size_and_quota_hints_name_limits_and_flags() {
+    let dir = TempDir::new("mistakes-sizes");
     let flags = ["--quota-backend-bytes=500000", "--max-request-bytes=300000"];
-    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&flags).start();
-    let here = server.client_address();
-    let line = |rest: &str| format!("--endpoints={here} --command-timeout=30s {rest}");
-    let of_size = |what, bytes, rest: &str, says: &[&str]| Mistake {
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&flags).start();
+    let endpoint = server.client_address();
+    let line = |rest: &str| format!("--endpoints={endpoint} --command-timeout=30s {rest}");
+    let of_size = |name, bytes, rest: &str, expected: &[&str]| Mistake {
         input: vec![b'v'; bytes],
-        ..mistake(what, line(rest), says)
+        ..mistake(name, line(rest), expected)
     };
-    done(folder.path(), &here, &["put large 0123456789"]);
+    etcdctl_ok(dir.path(), &endpoint, &["put large 0123456789"]);
     let mistakes = [
         of_size("too large for the server", 400_000, "put a", &["the request has 400007 bytes", "--max-request-bytes"]),
         of_size("too large for the server's gRPC", 1 << 20, "put a", &["exceeds the server's --max-request-bytes"]),
@@ -353,46 +353,46 @@ fn what_is_too_large_or_full_is_told_with_sizes_and_flags() {
             &["receive limit is 10; pass --max-recv-bytes="],
         ),
     ];
-    assert_hints(folder.path(), &mistakes);
-    fill(folder.path(), &here);
-    let cures = ["compaction $(etcdctl --endpoints=", " ; etcdctl --endpoints=", "defrag --cluster", "alarm disarm"];
-    let says = [&["the database is full: ", "(--quota-backend-bytes)"], &cures[..]].concat();
+    assert_hints(dir.path(), &mistakes);
+    fill(dir.path(), &endpoint);
+    let fixes = ["compaction $(etcdctl --endpoints=", " ; etcdctl --endpoints=", "defrag --cluster", "alarm disarm"];
+    let expected = [&["the database is full: ", "(--quota-backend-bytes)"], &fixes[..]].concat();
     let full = [
-        mistake("no space", line("put a b"), &says),
-        mistake("an alarm", format!("--endpoints={here} --command-timeout=30s endpoint health"), &says),
+        mistake("no space", line("put a b"), &expected),
+        mistake("an alarm", format!("--endpoints={endpoint} --command-timeout=30s endpoint health"), &expected),
     ];
-    assert_hints(folder.path(), &full);
+    assert_hints(dir.path(), &full);
 }
 
 #[test]
-fn members_without_a_leader_and_learners_are_told_from_slow_ones() {
+fn hints_identify_leaderless_members_and_learners() {
     net::run(None, async {
-        let folder = TempDir::for_cluster("mistakes-quorum");
-        let mut seats = Seats::found(&[our_etcd(), our_etcd()], folder.path(), &[]);
-        let (left, gone) = (seats.url(0), seats.url(1));
-        seats.kill(1);
-        let (voter, learner) = with_learner(&our_etcd(), folder.path()).await;
-        let here = learner.client_url();
+        let dir = TempDir::for_cluster("mistakes-quorum");
+        let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
+        let (alive, killed) = (cluster.url(0), cluster.url(1));
+        cluster.kill(1);
+        let (voter, learner) = with_learner(&oxetcd_binary(), dir.path()).await;
+        let endpoint = learner.client_url();
         assert_hints(
-            folder.path(),
+            dir.path(),
             &[
                 mistake(
                     "lost quorum",
-                    format!("--endpoints={left},{gone} {SOON} put a b"),
+                    format!("--endpoints={alive},{killed} {SHORT_TIMEOUT} put a b"),
                     &[
-                        &format!("hint: {left}: this member is running but has no leader"),
-                        &format!("etcdctl --endpoints={left},{gone} check doctor"),
+                        &format!("hint: {alive}: this member is running but has no leader"),
+                        &format!("etcdctl --endpoints={alive},{killed} check doctor"),
                     ],
                 ),
                 mistake(
                     "lost quorum, health",
-                    format!("--endpoints={left} {SOON} endpoint health"),
+                    format!("--endpoints={alive} {SHORT_TIMEOUT} endpoint health"),
                     &["is running but has no leader"],
                 ),
                 mistake(
                     "a learner",
-                    format!("--endpoints={here} --command-timeout=30s put a b"),
-                    &[&format!("hint: {here}: this member is a learner"), "--consistency=s"],
+                    format!("--endpoints={endpoint} --command-timeout=30s put a b"),
+                    &[&format!("hint: {endpoint}: this member is a learner"), "--consistency=s"],
                 ),
             ],
         );
@@ -403,36 +403,36 @@ fn members_without_a_leader_and_learners_are_told_from_slow_ones() {
 
 /// Hints do not change the last error line or the exit code, which must match Go etcdctl's.
 #[test]
-fn last_error_line_and_exit_code_are_gos() {
+fn last_error_line_and_exit_code_match_go() {
     let Some(reference) = Reference::find() else { return };
-    let folder = TempDir::new("mistakes-go");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    let (here, dead) = (server.client_address(), dead());
+    let dir = TempDir::new("mistakes-go");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let (endpoint, dead_port) = (server.client_address(), unused_port());
     for line in [
-        format!("--endpoints=127.0.0.1:{dead} --command-timeout=1s put a b"),
-        format!("--endpoints=https://{here} --command-timeout=1s get a"),
-        format!("--endpoints={here} put ''"),
-        format!("--endpoints={here} lease grant x"),
-        format!("--endpoints=127.0.0.1:{dead} --command-timeout=1s endpoint status"),
-        format!("--endpoints=127.0.0.1:{dead} --command-timeout=1s endpoint health -w json"),
+        format!("--endpoints=127.0.0.1:{dead_port} --command-timeout=1s put a b"),
+        format!("--endpoints=https://{endpoint} --command-timeout=1s get a"),
+        format!("--endpoints={endpoint} put ''"),
+        format!("--endpoints={endpoint} lease grant x"),
+        format!("--endpoints=127.0.0.1:{dead_port} --command-timeout=1s endpoint status"),
+        format!("--endpoints=127.0.0.1:{dead_port} --command-timeout=1s endpoint health -w json"),
     ] {
-        let [theirs, ours] = [reference.program("3.7", "etcdctl"), our_etcdctl()].map(|program| {
-            let Said { code, out, err } = ask(&program, folder.path(), &[], &words(&line), b"");
+        let [go_result, ours] = [reference.program("3.7", "etcdctl"), our_etcdctl()].map(|program| {
+            let ToolOutput { code, out, err } = run_tool(&program, dir.path(), &[], &split_args(&line), b"");
             let is_timed = out.contains("took");
             // `endpoint status` fails without an `Error:` line.
             let err = if err.contains("Error: ") { err } else { without_hints(&err) };
             let err = err.lines().last().map(str::to_owned);
             (code, if is_timed { String::new() } else { out }, err)
         });
-        assert_eq!(theirs, ours, "{line}");
+        assert_eq!(go_result, ours, "{line}");
     }
 }
 
 /// v2 commands and flags fail as in Go etcdctl, with an added hint that names the v3 replacement.
 #[test]
-fn who_knows_the_v2_api_is_told_what_to_type_today() {
-    let folder = TempDir::new("mistakes-v2");
-    for (line, old, today) in [
+fn v2_commands_hint_at_v3_replacements() {
+    let dir = TempDir::new("mistakes-v2");
+    for (line, old, replacement) in [
         ("ls /", "ls", "get --prefix --keys-only"),
         ("set a b", "set", "put KEY VALUE"),
         ("mk a b", "mk", "txn"),
@@ -445,20 +445,20 @@ fn who_knows_the_v2_api_is_told_what_to_type_today() {
         ("--no-sync get a", "--no-sync", "nothing"),
         ("user grant u --roles r", "--roles", "user grant-role"),
     ] {
-        let said = ask(&our_etcdctl(), folder.path(), &[], &words(line), b"");
-        let hints: Vec<&str> = said.err.lines().filter(|line| line.starts_with(HINT)).collect();
-        assert!(said.code == Some(1) && said.err.contains("Error: unknown"), "{line}: {said:?}");
-        let [hint] = hints[..] else { panic!("{line}: {said:?}") };
-        assert!(hint.starts_with(&format!("{HINT}{old} was removed; replacement: ")) && hint.contains(today), "{line}: {hint}");
+        let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args(line), b"");
+        let hints: Vec<&str> = output.err.lines().filter(|line| line.starts_with(HINT)).collect();
+        assert!(output.code == Some(1) && output.err.contains("Error: unknown"), "{line}: {output:?}");
+        let [hint] = hints[..] else { panic!("{line}: {output:?}") };
+        assert!(hint.starts_with(&format!("{HINT}{old} was removed; replacement: ")) && hint.contains(replacement), "{line}: {hint}");
     }
-    let said = ask(&our_etcdctl(), folder.path(), &[], &words("nonsense --bogus"), b"");
-    assert_eq!(said.err, without_hints(&said.err));
+    let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args("nonsense --bogus"), b"");
+    assert_eq!(output.err, without_hints(&output.err));
 }
 
 /// `--command-timeout` applies to all one-shot commands, including those that wait forever in Go etcdctl.
 #[test]
-fn a_command_takes_no_longer_than_it_may() {
-    let folder = TempDir::new("mistakes-limit");
+fn command_timeout_applies_to_one_shot_commands() {
+    let dir = TempDir::new("mistakes-limit");
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind the socket");
     let silent = silent.local_addr().expect("the socket has no local address");
     for (line, code, input) in [
@@ -470,21 +470,21 @@ fn a_command_takes_no_longer_than_it_may() {
         ("role get r", 1, ""),
     ] {
         let line = format!("--endpoints={silent} --command-timeout=100ms {line}");
-        let said = ask(&our_etcdctl(), folder.path(), &[], &words(&line), input.as_bytes());
-        assert_eq!(said.code, Some(code), "{line}: {said:?}");
-        assert!(without_hints(&said.err).ends_with("Error: context deadline exceeded\n"), "{line}: {said:?}");
+        let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&line), input.as_bytes());
+        assert_eq!(output.code, Some(code), "{line}: {output:?}");
+        assert!(without_hints(&output.err).ends_with("Error: context deadline exceeded\n"), "{line}: {output:?}");
     }
 }
 
 /// Long-running commands wait for an unreachable server, as in Go etcdctl, but print a hint that explains the wait.
 #[test]
-fn who_waits_for_ever_is_told_what_for() {
-    let folder = TempDir::new("mistakes-waiting");
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
+fn long_running_commands_print_hint_while_waiting() {
+    let dir = TempDir::new("mistakes-waiting");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
     let endpoint = format!("127.0.0.1:{}", launch.client_port);
     let waiting = |line: &str| {
         let mut command = std::process::Command::new(our_etcdctl());
-        command.args([SOON, &format!("--endpoints={endpoint}")]).args(words(line)).stdin(std::process::Stdio::null());
+        command.args([SHORT_TIMEOUT, &format!("--endpoints={endpoint}")]).args(split_args(line)).stdin(std::process::Stdio::null());
         command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
         command.spawn().expect("failed to run the command")
     };
@@ -497,14 +497,14 @@ fn who_waits_for_ever_is_told_what_for() {
     // The commands keep waiting, and succeed once the server starts.
     let server = launch.start();
     let [mut watch, lock] = all;
-    let done = lock.wait_with_output().expect("failed to wait for the process");
-    assert!(done.status.success(), "{done:?}");
+    let result = lock.wait_with_output().expect("failed to wait for the process");
+    assert!(result.status.success(), "{result:?}");
     let mut shown = std::io::BufReader::new(watch.stdout.take().expect("stdio should be piped")).lines();
     // The watch starts at an unknown time, so keep sending puts until it prints an event.
     let seen = std::thread::scope(|scope| {
         let first = scope.spawn(move || shown.next());
         while !first.is_finished() {
-            ask(&our_etcdctl(), folder.path(), &[], &words(&format!("--endpoints={endpoint} put key more")), b"");
+            run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&format!("--endpoints={endpoint} put key more")), b"");
         }
         first.join().expect("the thread panicked")
     });
@@ -515,23 +515,23 @@ fn who_waits_for_ever_is_told_what_for() {
 }
 
 /// Runs a shell command line with `$CTL` set to etcdctl, and returns its standard output.
-fn shell(folder: &Path, variables: &[(&str, &str)], line: &str) -> String {
+fn shell(dir: &Path, variables: &[(&str, &str)], line: &str) -> String {
     let etcdctl = our_etcdctl().display().to_string();
     let variables = [variables, &[("CTL", etcdctl.as_str())]].concat();
-    ask(Path::new("sh"), folder, &variables, &["-c".to_owned(), line.to_owned()], b"").out
+    run_tool(Path::new("sh"), dir, &variables, &["-c".to_owned(), line.to_owned()], b"").out
 }
 
 #[test]
 fn hints_are_omitted_where_a_script_parses_them() {
-    let folder = TempDir::new("mistakes-scripts");
+    let dir = TempDir::new("mistakes-scripts");
     let has_hint = |variables: &[(&str, &str)], line: &str| {
-        let out = shell(folder.path(), variables, line);
+        let out = shell(dir.path(), variables, line);
         assert!(out.contains("Error: "), "{line}: {out}");
         out.contains(HINT)
     };
     let failing = "$CTL --endpoints=unix:///no/such/socket --command-timeout=1s alarm disarm";
     // On a stalled machine the timeout may expire before the first dial, and then there is no cause to report.
-    until("a hint on a separate standard error", || has_hint(&[], &format!("{failing} 2>&1 >out")).then_some(()));
+    wait_until("a hint on a separate standard error", || has_hint(&[], &format!("{failing} 2>&1 >out")).then_some(()));
     assert!(!has_hint(&[("OXETCD_HINTS", "never")], &format!("{failing} 2>&1 >out")));
     assert!(!has_hint(&[], &format!("{failing} 2>&1")));
     assert!(!has_hint(&[], "$CTL ls 2>&1"));
@@ -541,7 +541,7 @@ fn hints_are_omitted_where_a_script_parses_them() {
         return;
     }
     let on_terminal = |flags: &str| has_hint(&[], &format!("script -qefc '{failing} {flags}' /dev/null"));
-    until("a hint on a terminal", || on_terminal("").then_some(()));
+    wait_until("a hint on a terminal", || on_terminal("").then_some(()));
     assert!(!on_terminal("-w json"));
 }
 
@@ -558,8 +558,8 @@ fn stalled_server() -> SocketAddr {
 
 #[test]
 fn defrag_timeout_blames_the_timeout() {
-    let folder = TempDir::new("mistakes-defrag");
+    let dir = TempDir::new("mistakes-defrag");
     let line = format!("--endpoints={} --command-timeout=1s defrag", stalled_server());
-    let says = ["can take longer than --command-timeout (1s)", "--command-timeout=10m defrag"];
-    assert_hints(folder.path(), &[mistake("a slow defragmentation", line, &says)]);
+    let expected = ["can take longer than --command-timeout (1s)", "--command-timeout=10m defrag"];
+    assert_hints(dir.path(), &[mistake("a slow defragmentation", line, &expected)]);
 }

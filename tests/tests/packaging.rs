@@ -2,7 +2,7 @@
 
 mod tools;
 
-use oxetcd_tests::places::{built, our_etcd, read_source, source};
+use oxetcd_tests::paths::{build_binaries, oxetcd_binary, read_source, source};
 use oxetcd_tests::process::{Launch, free_ports, run, stdout_of, text};
 use oxetcd_tests::temp::TempDir;
 use rustix::process::{Pid, Signal, kill_process};
@@ -18,7 +18,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const PROGRAMS: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
 /// A fixed `SOURCE_DATE_EPOCH` (2001-09-09) that cannot be confused with a real file time.
 const EPOCH: &str = "1000000000";
@@ -28,55 +28,55 @@ fn is_root() -> bool {
 }
 
 /// Returns whether this process can create mount and PID namespaces, which root in a container often cannot. If not, reports a skip.
-fn may_set_apart(what: &str) -> bool {
-    let tried = || run(Command::new("unshare").args(["--mount", "--pid", "--fork", "true"])).status.success();
-    let may = is_root() && there_is("unshare") && tried();
-    if !may {
-        oxetcd_tests::skipped!("{what} needs root and `unshare`");
+fn can_use_namespaces(purpose: &str) -> bool {
+    let can_unshare = || run(Command::new("unshare").args(["--mount", "--pid", "--fork", "true"])).status.success();
+    let supported = is_root() && is_installed("unshare") && can_unshare();
+    if !supported {
+        oxetcd_tests::skipped!("{purpose} needs root and `unshare`");
     }
-    may
+    supported
 }
 
-fn there_is(program: &str) -> bool {
+fn is_installed(program: &str) -> bool {
     Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
 }
 
 /// Returns a directory with the three binaries, stripped of debug info so that archiving them is fast.
 fn programs() -> &'static Path {
-    static FOLDER: OnceLock<TempDir> = OnceLock::new();
-    let folder = FOLDER.get_or_init(|| {
-        let folder = TempDir::new("programs");
-        let etcd = our_etcd();
-        let others = built(&["etcdctl", "etcdutl"]);
+    static DIR: OnceLock<TempDir> = OnceLock::new();
+    let dir = DIR.get_or_init(|| {
+        let dir = TempDir::new("programs");
+        let etcd = oxetcd_binary();
+        let others = build_binaries(&["etcdctl", "etcdutl"]);
         for (name, from) in [("etcd", etcd), ("etcdctl", others.join("etcdctl")), ("etcdutl", others.join("etcdutl"))] {
-            let to = folder.join(name);
-            if !there_is("strip") || !run(Command::new("strip").arg("-o").arg(&to).arg(&from)).status.success() {
+            let to = dir.join(name);
+            if !is_installed("strip") || !run(Command::new("strip").arg("-o").arg(&to).arg(&from)).status.success() {
                 fs::copy(&from, &to).expect("failed to copy the file");
             }
         }
-        folder
+        dir
     });
-    folder.path()
+    dir.path()
 }
 
 /// Runs `xtask release` for the given artifact kinds and returns the output directory.
 fn release(label: &str, kinds: &[&str]) -> TempDir {
     let out = TempDir::new(label);
-    let mut xtask = Command::new(built(&["xtask"]).join("xtask"));
+    let mut xtask = Command::new(build_binaries(&["xtask"]).join("xtask"));
     xtask.arg("release").args(kinds).arg("--out").arg(out.path()).arg("--bin-dir").arg(programs());
     stdout_of(xtask.env("SOURCE_DATE_EPOCH", EPOCH));
     out
 }
 
 /// Returns the only file in a directory whose name ends with `suffix`.
-fn found(folder: &Path, end: &str) -> PathBuf {
-    let names = fs::read_dir(folder).expect("failed to list the directory").map(|entry| entry.expect("failed to read a directory entry").path());
-    let mut fitting: Vec<PathBuf> = names.filter(|path| path.to_string_lossy().ends_with(end)).collect();
-    assert_eq!(fitting.len(), 1, "{end}: {fitting:?}");
-    fitting.remove(0)
+fn find_by_suffix(dir: &Path, suffix: &str) -> PathBuf {
+    let names = fs::read_dir(dir).expect("failed to list the directory").map(|entry| entry.expect("failed to read a directory entry").path());
+    let mut matching: Vec<PathBuf> = names.filter(|path| path.to_string_lossy().ends_with(suffix)).collect();
+    assert_eq!(matching.len(), 1, "{suffix}: {matching:?}");
+    matching.remove(0)
 }
 
-fn sum(file: &Path) -> String {
+fn sha256_hex(file: &Path) -> String {
     let bytes = fs::read(file).unwrap_or_else(|e| panic!("{}: {e}", file.display()));
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -87,14 +87,14 @@ fn unpack(archive: &Path, to: &Path) {
 }
 
 #[test]
-fn w1_the_tarball_installs_as_tutorials_do_it_and_is_the_same_each_time() {
+fn tarball_is_reproducible_and_installs_as_in_tutorials() {
     let out = release("tarball", &["tarball"]);
-    let tarball = found(out.path(), ".tar.gz");
+    let tarball = find_by_suffix(out.path(), ".tar.gz");
     let sums = fs::read_to_string(out.join("SHA256SUMS")).expect("failed to read the file");
     let name = tarball.file_name().expect("the path has no file name").to_string_lossy().into_owned();
-    assert_eq!(sums, format!("{}  {name}\n", sum(&tarball)));
+    assert_eq!(sums, format!("{}  {name}\n", sha256_hex(&tarball)));
     assert!(name.starts_with("etcd-v3.7.5-oxetcd.") && name.contains("-linux-"), "{name}");
-    assert_eq!(sum(&found(release("tarball-again", &["tarball"]).path(), ".tar.gz")), sum(&tarball));
+    assert_eq!(sha256_hex(&find_by_suffix(release("tarball-again", &["tarball"]).path(), ".tar.gz")), sha256_hex(&tarball));
 
     // Install as the tutorials do, with `bin` standing in for /usr/local/bin. They move `etcd*`, so only the binaries may match that pattern.
     let line = "tar -xf etcd-v*.tar.gz && mkdir bin && mv etcd-v*-linux-*/etcd* bin/ && ls bin && ls etcd-v*/README.md";
@@ -102,17 +102,17 @@ fn w1_the_tarball_installs_as_tutorials_do_it_and_is_the_same_each_time() {
     assert_eq!(shown.lines().take(3).collect::<Vec<_>>(), PROGRAMS);
     let version = stdout_of(Command::new(out.join("bin/etcd")).arg("--version"));
     assert!(version.starts_with("etcd Version: 3.7.5\n"), "{version}");
-    let folder = name.trim_end_matches(".tar.gz");
+    let dir = name.trim_end_matches(".tar.gz");
     for path in ["docs/COMPAT.md", "contrib/tls-setup/tls-setup", "LICENSE", "NOTICE", "SECURITY.md"] {
-        assert!(out.join(folder).join(path).is_file(), "{path} is not in the tarball");
+        assert!(out.join(dir).join(path).is_file(), "{path} is not in the tarball");
     }
-    assert_links(&out.join(folder), "README.md");
+    assert_links(&out.join(dir), "README.md");
 }
 
 /// Asserts that every relative link in a Markdown document points to an existing file.
 fn assert_links(root: &Path, document: &str) {
-    let words = fs::read_to_string(root.join(document)).expect("failed to read the file");
-    let links = words.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link);
+    let content = fs::read_to_string(root.join(document)).expect("failed to read the file");
+    let links = content.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link);
     for link in links.filter(|link| !link.contains("://") && !link.starts_with('#')) {
         let path = link.split('#').next().unwrap_or_default();
         assert!(root.join(path).exists(), "{document} links to {path}, which is not there");
@@ -120,7 +120,7 @@ fn assert_links(root: &Path, document: &str) {
 }
 
 #[test]
-fn a_release_for_a_machine_that_cannot_be_built_for_says_what_is_missing() {
+fn cross_release_reports_missing_target() {
     let other = if std::env::consts::ARCH == "x86_64" { "arm64" } else { "amd64" };
     let target = if other == "arm64" { "aarch64-unknown-linux-gnu" } else { "x86_64-unknown-linux-gnu" };
     let libdir = stdout_of(Command::new("rustc").args(["--print", "target-libdir", "--target", target]));
@@ -129,21 +129,21 @@ fn a_release_for_a_machine_that_cannot_be_built_for_says_what_is_missing() {
         return;
     }
     let out = TempDir::new("other-arch");
-    let mut xtask = Command::new(built(&["xtask"]).join("xtask"));
-    let said = run(xtask.args(["release", "tarball", "--arch", other, "--out"]).arg(out.path()));
-    let why = text(&said.stderr);
-    assert_eq!(said.status.code(), Some(1), "{why}");
-    assert!(why.contains(&format!("the target {target} is not installed here: `rustup target add {target}`")), "{why}");
+    let mut xtask = Command::new(build_binaries(&["xtask"]).join("xtask"));
+    let output = run(xtask.args(["release", "tarball", "--arch", other, "--out"]).arg(out.path()));
+    let reason = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{reason}");
+    assert!(reason.contains(&format!("the target {target} is not installed here: `rustup target add {target}`")), "{reason}");
 }
 
 #[test]
-fn the_debian_package_is_one_by_dpkgs_lights_and_installs() {
-    if !there_is("dpkg-deb") {
+fn debian_package_is_valid_and_installs() {
+    if !is_installed("dpkg-deb") {
         oxetcd_tests::skipped!("dpkg-deb is not installed");
         return;
     }
     let out = release("deb", &["deb"]);
-    let deb = found(out.path(), ".deb");
+    let deb = find_by_suffix(out.path(), ".deb");
     let field = |name: &str| stdout_of(Command::new("dpkg-deb").arg("-f").arg(&deb).arg(name)).trim().to_owned();
     assert_eq!(field("Package"), "oxetcd");
     assert!(field("Version").starts_with("3.7.5+oxetcd"), "{}", field("Version"));
@@ -203,22 +203,22 @@ fn install(deb: &Path, out: &TempDir) {
             ls /etc/default/etcd /usr/bin/etcd 2>/dev/null || echo gone'",
         folder = out.join("overlay").display()
     );
-    if !may_set_apart("installing the package") {
+    if !can_use_namespaces("installing the package") {
         return;
     }
     fs::create_dir(out.join("overlay")).expect("failed to create the directory");
     let line = format!("exec 3<{} && {script}", deb.display());
-    let said = run(Command::new("unshare").args(["--mount", "sh", "-c", &line]));
-    if said.status.code() == Some(77) {
+    let output = run(Command::new("unshare").args(["--mount", "sh", "-c", &line]));
+    if output.status.code() == Some(77) {
         oxetcd_tests::skipped!("installing the package needs overlay mounts and adduser");
         return;
     }
-    assert!(said.status.success(), "{}\n{}", text(&said.stdout), text(&said.stderr));
-    assert_eq!(text(&said.stdout), "etcd Version: 3.7.5\n700 etcd\netcd:/var/lib/etcd\nkept\ngone\n");
+    assert!(output.status.success(), "{}\n{}", text(&output.stdout), text(&output.stderr));
+    assert_eq!(text(&output.stdout), "etcd Version: 3.7.5\n700 etcd\netcd:/var/lib/etcd\nkept\ngone\n");
 }
 
 #[test]
-fn w1_the_unit_is_one_by_systemds_lights_and_its_flags_are_ours() {
+fn systemd_unit_is_valid_and_uses_known_variables() {
     let unit = read_source("contrib/systemd/etcd.service");
     for line in [
         "Type=notify",
@@ -230,20 +230,20 @@ fn w1_the_unit_is_one_by_systemds_lights_and_its_flags_are_ours() {
         assert!(unit.lines().any(|given| given == line), "no {line} in the unit");
     }
     for (variable, _) in variables(&unit).chain(variables(&read_source("packaging/debian/default"))) {
-        assert!(flags_of_ours().contains(&flag_of(variable)), "{variable} does not correspond to a server flag");
+        assert!(server_flags().contains(&flag_of(variable)), "{variable} does not correspond to a server flag");
     }
-    if !there_is("systemd-analyze") {
+    if !is_installed("systemd-analyze") {
         oxetcd_tests::skipped!("systemd-analyze is not installed");
         return;
     }
     // Use an absolute `ExecStart` path, because `systemd-analyze` looks for the binary only in systemd's search path.
-    let folder = TempDir::new("unit");
-    let file = folder.join("etcd.service");
+    let dir = TempDir::new("unit");
+    let file = dir.join("etcd.service");
     let program = format!("ExecStart={} $DAEMON_ARGS", programs().join("etcd").display());
     fs::write(&file, unit.replace("ExecStart=etcd $DAEMON_ARGS", &program)).expect("failed to write the file");
-    let said = run(Command::new("systemd-analyze").args(["--man=no", "verify"]).arg(&file));
-    let complaints = text(&said.stderr);
-    let ours: Vec<&str> = complaints.lines().filter(|line| line.contains("etcd.service")).collect();
+    let output = run(Command::new("systemd-analyze").args(["--man=no", "verify"]).arg(&file));
+    let warnings = text(&output.stderr);
+    let ours: Vec<&str> = warnings.lines().filter(|line| line.contains("etcd.service")).collect();
     assert!(ours.is_empty(), "{ours:#?}");
 }
 
@@ -258,55 +258,55 @@ fn flag_of(variable: &str) -> String {
 }
 
 /// Returns the flag names listed by `etcd --help`.
-fn flags_of_ours() -> &'static BTreeSet<String> {
+fn server_flags() -> &'static BTreeSet<String> {
     static FLAGS: OnceLock<BTreeSet<String>> = OnceLock::new();
     FLAGS.get_or_init(|| {
-        let help = stdout_of(Command::new(our_etcd()).arg("--help"));
+        let help = stdout_of(Command::new(oxetcd_binary()).arg("--help"));
         let flags = help.lines().filter_map(|line| line.strip_prefix("  --")?.split(' ').next());
         flags.map(str::to_owned).collect()
     })
 }
 
 #[test]
-fn w1_systemd_is_told_when_the_member_serves() {
-    let folder = TempDir::new("notify");
-    let socket = UnixDatagram::bind(folder.join("notify")).expect("failed to bind the socket");
-    socket.set_read_timeout(Some(PATIENCE)).expect("failed to set the read timeout");
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
-    launch.env.insert("NOTIFY_SOCKET".into(), folder.join("notify").display().to_string());
+fn server_notifies_systemd_when_ready() {
+    let dir = TempDir::new("notify");
+    let socket = UnixDatagram::bind(dir.join("notify")).expect("failed to bind the socket");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("failed to set the read timeout");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
+    launch.env.insert("NOTIFY_SOCKET".into(), dir.join("notify").display().to_string());
     let server = launch.start();
-    let mut told = [0; 64];
-    let length = socket.recv(&mut told).unwrap_or_else(|e| panic!("{e}; log:\n{}", server.log()));
-    assert_eq!(text(&told[..length]), "READY=1");
-    assert_eq!(mode(&folder.join("data")), 0o700);
+    let mut message = [0; 64];
+    let length = socket.recv(&mut message).unwrap_or_else(|e| panic!("{e}; log:\n{}", server.log()));
+    assert_eq!(text(&message[..length]), "READY=1");
+    assert_eq!(mode(&dir.join("data")), 0o700);
 }
 
 /// Builds a root file system archive with the host's `sh` and `mv`, and the shared libraries that they and the oxetcd binaries need.
-fn rootfs(folder: &TempDir) -> PathBuf {
-    let root = folder.join("base");
+fn rootfs(dir: &TempDir) -> PathBuf {
+    let root = dir.join("base");
     fs::create_dir_all(root.join("bin")).expect("failed to create the directory");
     let mut needed: BTreeSet<PathBuf> = BTreeSet::new();
     let ours = PROGRAMS.map(|name| ("", programs().join(name)));
     for (name, program) in [("sh", "/bin/sh".into()), ("mv", "/bin/mv".into())].into_iter().chain(ours) {
-        let said = stdout_of(Command::new("ldd").arg(&program));
-        needed.extend(said.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from));
+        let output = stdout_of(Command::new("ldd").arg(&program));
+        needed.extend(output.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from));
         if !name.is_empty() {
             fs::copy(&program, root.join("bin").join(name)).expect("failed to copy the file");
         }
     }
     for library in needed {
         let to = root.join(library.strip_prefix("/").expect("the path should be absolute"));
-        fs::create_dir_all(to.parent().expect("a folder")).expect("a folder");
+        fs::create_dir_all(to.parent().expect("the path has no parent")).expect("failed to create the directory");
         fs::copy(&library, to).expect("failed to copy the file");
     }
-    let archive = folder.join("rootfs.tar.gz");
+    let archive = dir.join("rootfs.tar.gz");
     stdout_of(Command::new("tar").arg("-czf").arg(&archive).arg("-C").arg(&root).arg("."));
     archive
 }
 
 /// Verifies an OCI image's digests, extracts its layers into `to` and returns its configuration.
-fn opened(image: &Path, folder: &TempDir, to: &Path) -> Value {
-    let layout = folder.join(&format!("{}.d", image.file_name().expect("the path has no file name").to_string_lossy()));
+fn extract_image(image: &Path, dir: &TempDir, to: &Path) -> Value {
+    let layout = dir.join(&format!("{}.d", image.file_name().expect("the path has no file name").to_string_lossy()));
     unpack(image, &layout);
     let json = |path: &str| -> Value {
         serde_json::from_slice(&fs::read(layout.join(path)).unwrap_or_else(|e| panic!("{path}: {e}"))).expect("invalid JSON")
@@ -316,13 +316,13 @@ fn opened(image: &Path, folder: &TempDir, to: &Path) -> Value {
         let digest = descriptor["digest"].as_str().expect("expected a JSON string").to_owned();
         let path = format!("blobs/{}", digest.replace(':', "/"));
         let file = layout.join(&path);
-        assert_eq!(format!("sha256:{}", sum(&file)), digest);
+        assert_eq!(format!("sha256:{}", sha256_hex(&file)), digest);
         assert_eq!(descriptor["size"], fs::metadata(&file).expect("failed to stat the file").len());
         path
     };
     let manifest = json(&blob(&json("index.json")["manifests"][0]));
     let config = json(&blob(&manifest["config"]));
-    let layers = manifest["layers"].as_array().expect("layers");
+    let layers = manifest["layers"].as_array().expect("expected a JSON array");
     let docker = &json("manifest.json")[0];
     assert_eq!(docker["Config"], blob(&manifest["config"]));
     for (n, layer) in layers.iter().enumerate() {
@@ -345,60 +345,60 @@ fn child_of(parent: &Child) -> Pid {
 
 /// A minimal container that runs a process as PID 1 using `unshare` and `chroot`.
 struct Container {
-    outside: Child,
-    first: Pid,
+    unshare: Child,
+    init: Pid,
     log: BufReader<std::process::ChildStderr>,
 }
 
 impl Container {
     /// Starts etcd in the root file system `root` and waits until it is ready to serve clients.
-    fn start(root: &Path, words: &[String]) -> Container {
+    fn start(root: &Path, args: &[String]) -> Container {
         let mut command = Command::new("unshare");
         command.args(["--pid", "--fork", "--kill-child"]).arg(format!("--mount-proc={}", root.join("proc").display()));
-        command.arg("chroot").arg(root).args(words).env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
-        let mut outside = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("failed to run the command");
-        let mut log = BufReader::new(outside.stderr.take().expect("stdio should be piped"));
-        let mut said = String::new();
-        while !said.contains("ready to serve client requests") {
-            let start = said.len();
-            log.read_line(&mut said).expect("read failed");
-            assert!(said.len() > start, "the container exited early: {:?}\n{said}", outside.wait());
+        command.arg("chroot").arg(root).args(args).env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+        let mut unshare = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("failed to run the command");
+        let mut log = BufReader::new(unshare.stderr.take().expect("stdio should be piped"));
+        let mut output = String::new();
+        while !output.contains("ready to serve client requests") {
+            let start = output.len();
+            log.read_line(&mut output).expect("read failed");
+            assert!(output.len() > start, "the container exited early: {:?}\n{output}", unshare.wait());
         }
-        let first = child_of(&outside);
-        Container { outside, first, log }
+        let init = child_of(&unshare);
+        Container { unshare, init, log }
     }
 
     /// Sends SIGTERM to the container's PID 1 and returns its exit code.
     fn stop(mut self) -> Option<i32> {
-        kill_process(self.first, Signal::TERM).expect("failed to signal the process");
+        kill_process(self.init, Signal::TERM).expect("failed to signal the process");
         let mut rest = Vec::new();
         std::io::Read::read_to_end(&mut self.log, &mut rest).expect("failed to read the container's log");
-        self.outside.wait().expect("failed to wait for the process").code()
+        self.unshare.wait().expect("failed to wait for the process").code()
     }
 }
 
 impl Drop for Container {
     fn drop(&mut self) {
         // Killing `unshare` also kills the container, because of `--kill-child`.
-        let _ = self.outside.kill();
-        let _ = self.outside.wait();
+        let _ = self.unshare.kill();
+        let _ = self.unshare.wait();
     }
 }
 
 /// Builds the container image and runs the tutorial's backup and restore commands in it.
 #[test]
-fn w3_the_image_runs_the_walkthrough_without_a_daemon() {
-    let folder = TempDir::new("image");
-    let mut xtask = Command::new(built(&["xtask"]).join("xtask"));
-    xtask.args(["release", "image", "--out"]).arg(folder.path()).arg("--bin-dir").arg(programs());
+fn container_image_runs_backup_and_restore_walkthrough() {
+    let dir = TempDir::new("image");
+    let mut xtask = Command::new(build_binaries(&["xtask"]).join("xtask"));
+    xtask.args(["release", "image", "--out"]).arg(dir.path()).arg("--bin-dir").arg(programs());
     match std::env::var_os("OXETCD_BUSYBOX") {
         Some(busybox) => xtask.arg("--busybox").arg(busybox),
-        None => xtask.arg("--rootfs").arg(rootfs(&folder)),
+        None => xtask.arg("--rootfs").arg(rootfs(&dir)),
     };
     stdout_of(xtask.env("SOURCE_DATE_EPOCH", EPOCH));
-    let (root, bare) = (folder.join("root"), folder.join("bare"));
-    let config = opened(&found(folder.path(), "64.oci.tar"), &folder, &root);
-    opened(&found(folder.path(), "-noshell.oci.tar"), &folder, &bare);
+    let (root, bare) = (dir.join("root"), dir.join("bare"));
+    let config = extract_image(&find_by_suffix(dir.path(), "64.oci.tar"), &dir, &root);
+    extract_image(&find_by_suffix(dir.path(), "-noshell.oci.tar"), &dir, &bare);
     assert_eq!(config["created"], "2001-09-09T01:46:40Z");
     assert_eq!(config["config"]["Cmd"], serde_json::json!(["/usr/local/bin/etcd"]));
     assert!(config["config"]["Entrypoint"].is_null());
@@ -409,16 +409,16 @@ fn w3_the_image_runs_the_walkthrough_without_a_daemon() {
         assert_eq!(mode(&root.join("usr/local/bin").join(name)), 0o755);
         assert_eq!(mode(&bare.join("usr/local/bin").join(name)), 0o755);
     }
-    if !may_set_apart("running the container image") {
+    if !can_use_namespaces("running the container image") {
         return;
     }
-    walk(&root);
+    run_walkthrough(&root);
     // The noshell image has the same binaries. Starting one shows that the shared libraries are included.
     let version = stdout_of(Command::new("chroot").arg(&bare).args(["/usr/local/bin/etcd", "--version"]));
     assert!(version.starts_with("etcd Version: 3.7.5\n"), "{version}");
 }
 
-fn walk(root: &Path) {
+fn run_walkthrough(root: &Path) {
     for dir in ["proc", "etcd-data", "backup-data"] {
         fs::create_dir_all(root.join(dir)).expect("failed to create the directory");
     }
@@ -428,7 +428,7 @@ fn walk(root: &Path) {
          --listen-peer-urls http://0.0.0.0:{peer} --advertise-client-urls http://127.0.0.1:{client} \
          --listen-client-urls http://0.0.0.0:{client} --initial-cluster node1=http://127.0.0.1:{peer}"
     );
-    let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+    let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     let shell = |line: &str| {
         let mut command = Command::new("chroot");
         command
@@ -439,7 +439,7 @@ fn walk(root: &Path) {
         stdout_of(&mut command)
     };
     let ctl = format!("etcdctl --endpoints=http://127.0.0.1:{client}");
-    let etcd = Container::start(root, &words);
+    let etcd = Container::start(root, &args);
     assert_eq!(shell(&format!("{ctl} put foo1 bar1")), "OK\n");
     shell(&format!("{ctl} snapshot save /backup-data/snapshot.db"));
     assert_eq!(etcd.stop(), Some(0), "etcd as PID 1 should exit with code 0 on SIGTERM");
@@ -450,44 +450,44 @@ fn walk(root: &Path) {
         "cd / && {ctl} snapshot restore /backup-data/snapshot.db --name node1 --initial-advertise-peer-urls \
          http://127.0.0.1:{peer} --initial-cluster node1=http://127.0.0.1:{peer} && mv /node1.etcd/* /etcd-data"
     ));
-    let etcd = Container::start(root, &words);
+    let etcd = Container::start(root, &args);
     assert_eq!(shell(&format!("{ctl} get foo1 --print-value-only")), "bar1\n");
     assert_eq!(etcd.stop(), Some(0));
 }
 
 #[test]
-fn certificates_made_by_one_command_serve_a_member_and_its_clients() {
-    if !there_is("openssl") {
+fn tls_setup_generates_working_certificates() {
+    if !is_installed("openssl") {
         oxetcd_tests::skipped!("openssl is not installed");
         return;
     }
-    let folder = TempDir::new("tls-setup");
-    let setup = |words: &[&str]| {
+    let dir = TempDir::new("tls-setup");
+    let setup = |args: &[&str]| {
         let script = source("contrib/tls-setup/tls-setup");
-        run(Command::new(script).current_dir(folder.path()).args(words))
+        run(Command::new(script).current_dir(dir.path()).args(args))
     };
-    for (words, why) in [
+    for (args, reason) in [
         (&["127.0.0.1:2379"][..], "give hosts without a port"),
         (&["http://node"], "give hosts without scheme and port"),
         (&["--days", "soon"], "not a number of days"),
         (&["--user", "a/b"], "a name without"),
         (&["--oops"], "unknown flag"),
     ] {
-        let said = setup(words);
-        assert!(said.status.code() == Some(1) && text(&said.stderr).contains(why), "{words:?}: {said:?}");
-        assert!(!folder.join("certs").exists(), "the failed run with {words:?} created files");
+        let output = setup(args);
+        assert!(output.status.code() == Some(1) && text(&output.stderr).contains(reason), "{args:?}: {output:?}");
+        assert!(!dir.join("certs").exists(), "the failed run with {args:?} created files");
     }
-    let made = setup(&["node-1.example.com,10.0.0.1", "fe80::1"]);
-    assert!(made.status.success(), "{}", text(&made.stderr));
+    let created = setup(&["node-1.example.com,10.0.0.1", "fe80::1"]);
+    assert!(created.status.success(), "{}", text(&created.stderr));
     for key in ["ca.key", "server.key", "peer.key", "client.key"] {
-        assert_eq!(mode(&folder.join("certs").join(key)), 0o600, "{key}");
+        assert_eq!(mode(&dir.join("certs").join(key)), 0o600, "{key}");
     }
-    let authority = sum(&folder.join("certs/ca.crt"));
+    let ca_digest = sha256_hex(&dir.join("certs/ca.crt"));
 
-    let printed = text(&made.stdout);
+    let printed = text(&created.stdout);
     let (member, client) = printed.split_once("# etcdctl:").expect("the output has no etcdctl section");
     let flags: Vec<&str> = member.split_whitespace().filter(|word| word.starts_with("--")).collect();
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data")).with_tls(true, true).with_flags(&flags);
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_tls(true, true).with_flags(&flags);
     let server = launch.start();
     let put = |flags: &[&str]| {
         let mut etcdctl = Command::new(tools::our_etcdctl());
@@ -499,11 +499,11 @@ fn certificates_made_by_one_command_serve_a_member_and_its_clients() {
     assert!(!put(&client[..1]).status.success(), "a put without a client certificate should fail");
     // A second run issues new certificates from the same CA, which the running member reloads.
     assert!(setup(&["node-2.example.com"]).status.success());
-    assert_eq!(sum(&folder.join("certs/ca.crt")), authority);
+    assert_eq!(sha256_hex(&dir.join("certs/ca.crt")), ca_digest);
     assert_eq!(text(&put(&client).stdout), "OK\n");
-    fs::remove_file(folder.join("certs/ca.key")).expect("failed to remove the file");
-    let said = setup(&[]);
-    assert!(text(&said.stderr).contains("bring the key"), "{said:?}");
+    fs::remove_file(dir.join("certs/ca.key")).expect("failed to remove the file");
+    let output = setup(&[]);
+    assert!(text(&output.stderr).contains("bring the key"), "{output:?}");
 }
 
 /// Collects etcd's argument lists from a Kubernetes manifest: container commands and kubeadm's `extraArgs`.
@@ -529,9 +529,9 @@ fn command_lines(value: &Value, lines: &mut Vec<Vec<String>>) {
 }
 
 #[test]
-fn examples_for_kubernetes_are_yaml_and_their_flags_are_ours() {
+fn kubernetes_examples_parse_and_use_valid_flags() {
     let mut seen = 0;
-    for (file, lines_in_it, kinds) in [
+    for (file, expected_lines, kinds) in [
         ("kubeadm-config.yaml", 1, &["ClusterConfiguration"][..]),
         ("static-pod.yaml", 1, &["Pod"]),
         ("statefulset.yaml", 1, &["Service", "Service", "PodDisruptionBudget", "StatefulSet"]),
@@ -544,10 +544,10 @@ fn examples_for_kubernetes_are_yaml_and_their_flags_are_ours() {
         assert!(documents.iter().all(|document| document["apiVersion"].is_string()), "{file}");
         let mut lines = Vec::new();
         documents.iter().for_each(|document| command_lines(document, &mut lines));
-        assert_eq!(lines.len(), lines_in_it, "{file}: {lines:?}");
+        assert_eq!(lines.len(), expected_lines, "{file}: {lines:?}");
         for line in lines {
             seen += line.len();
-            assert_taken(file, &line);
+            assert_flags_accepted(file, &line);
         }
     }
     assert!(seen > 40, "{seen} flags");
@@ -557,14 +557,14 @@ fn examples_for_kubernetes_are_yaml_and_their_flags_are_ours() {
 
 /// Validates flags by running `etcd --version`, which parses all flags first. Returns the exit code and stderr.
 fn parse(flags: &[String]) -> (Option<i32>, String) {
-    let said = run(Command::new(our_etcd()).args(flags).arg("--version"));
-    (said.status.code(), text(&said.stderr))
+    let output = run(Command::new(oxetcd_binary()).args(flags).arg("--version"));
+    (output.status.code(), text(&output.stderr))
 }
 
-fn assert_taken(file: &str, line: &[String]) {
+fn assert_flags_accepted(file: &str, line: &[String]) {
     for word in line {
         let name = word.trim_start_matches("--").split('=').next().unwrap_or_default();
-        assert!(flags_of_ours().contains(name), "{file}: unknown flag --{name}");
+        assert!(server_flags().contains(name), "{file}: unknown flag --{name}");
     }
     // Substitute the variables that Kubernetes would expand.
     let filled: Vec<String> = line
@@ -572,26 +572,26 @@ fn assert_taken(file: &str, line: &[String]) {
         .map(|word| word.replace("$(POD_NAME)", "etcd-0").replace("$(HOST)", "host").replace("$(DOMAIN)", "domain"))
         .collect();
     assert!(!filled.iter().any(|word| word.contains("$(")), "{file}: undefined variable in {filled:?}");
-    let (code, why) = parse(&filled);
-    assert_eq!(code, Some(0), "{file}: {why}");
+    let (code, reason) = parse(&filled);
+    assert_eq!(code, Some(0), "{file}: {reason}");
 }
 
 /// The proxies need a SIGTERM handler, because the kernel drops signals that a container's PID 1 does not handle.
 #[test]
-fn a_proxy_that_is_a_container_s_first_process_ends_when_it_is_told_to() {
-    if !may_set_apart("running as PID 1") {
+fn proxy_running_as_pid_1_exits_on_sigterm() {
+    if !can_use_namespaces("running as PID 1") {
         return;
     }
     for words in ["gateway start", "grpc-proxy start"] {
         let (listen, dead) = free_ports();
         let mut command = Command::new("unshare");
-        command.args(["--pid", "--fork", "--kill-child"]).arg(our_etcd()).args(words.split(' '));
+        command.args(["--pid", "--fork", "--kill-child"]).arg(oxetcd_binary()).args(words.split(' '));
         command.arg(format!("--listen-addr=127.0.0.1:{listen}")).arg(format!("--endpoints=127.0.0.1:{dead}"));
-        let mut outside = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("failed to run the command");
+        let mut unshare = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("failed to run the command");
         let mut first = String::new();
-        BufReader::new(outside.stderr.take().expect("stdio should be piped")).read_line(&mut first).expect("read failed");
+        BufReader::new(unshare.stderr.take().expect("stdio should be piped")).read_line(&mut first).expect("read failed");
         assert!(first.starts_with('{'), "{first}");
-        kill_process(child_of(&outside), Signal::TERM).expect("failed to signal the process");
-        assert_eq!(outside.wait().expect("failed to wait for the process").code(), Some(2), "{words}");
+        kill_process(child_of(&unshare), Signal::TERM).expect("failed to signal the process");
+        assert_eq!(unshare.wait().expect("failed to wait for the process").code(), Some(2), "{words}");
     }
 }

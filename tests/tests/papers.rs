@@ -2,8 +2,8 @@
 
 mod tools;
 
-use oxetcd_tests::certs::{Authority, Wish};
-use oxetcd_tests::places::{our_etcd, read_source};
+use oxetcd_tests::certs::{TestCa, CertSpec};
+use oxetcd_tests::paths::{oxetcd_binary, read_source};
 use oxetcd_tests::process::{Launch, Server, free_ports, run, text};
 use oxetcd_tests::scrape;
 use oxetcd_tests::temp::TempDir;
@@ -14,11 +14,11 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
-use tools::{Said, our_etcdctl};
+use tools::{ToolOutput, our_etcdctl};
 
-const HERE: &[&str] = &["localhost", "127.0.0.1"];
+const LOCAL_HOSTS: &[&str] = &["localhost", "127.0.0.1"];
 /// Sets the minimum bcrypt cost to keep password hashing fast.
-const QUICK: &str = "--bcrypt-cost=4";
+const MIN_BCRYPT_COST: &str = "--bcrypt-cost=4";
 /// Names in PromQL that are not etcd metrics: keywords, and `up`, which Prometheus generates.
 const PROMQL: [&str; 6] = ["and", "or", "unless", "bool", "offset", "up"];
 
@@ -50,15 +50,15 @@ fn metrics_of(expression: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn metrics_are_told_from_the_rest_of_an_expression() {
+fn metric_names_are_extracted_from_promql() {
     let expression = "sum by (job, le) (rate(a_bucket{job=~\"x|y\"}[5m])) / b > 0.5 and up == 0 unless on (job) c";
     assert_eq!(metrics_of(expression).into_iter().collect::<Vec<_>>(), ["a_bucket", "b", "c"]);
 }
 
 /// Returns the metric names that a single member exports, including the `_bucket`, `_sum` and `_count` series of histograms.
 fn metrics_of_a_member() -> BTreeSet<String> {
-    let folder = TempDir::new("papers-metrics");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let dir = TempDir::new("papers-metrics");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     web::post(&server.client_address(), "/v3/kv/put", r#"{"key":"YQ=="}"#);
     let page = web::send(&server.client_address(), "GET", "/metrics", &[], "").body;
     let mut names = BTreeSet::new();
@@ -109,18 +109,18 @@ fn the_dashboards_metrics_exist() {
     expressions(&dashboard, &mut found);
     let filled: Vec<String> = found.iter().map(|expr| expr.replace("$__rate_interval", "5m")).collect();
     assert_metrics("dashboard", &filled);
-    let panels = dashboard["panels"].as_array().expect("panels");
+    let panels = dashboard["panels"].as_array().expect("expected a JSON array");
     let ids: BTreeSet<String> = panels.iter().map(|panel| panel["id"].to_string()).collect();
     assert_eq!(ids.len(), panels.len(), "panel IDs are not unique");
 }
 
 #[test]
-fn each_alert_has_metrics_that_exist_and_a_paragraph_with_a_first_command() {
+fn alerts_use_existing_metrics_and_have_runbooks() {
     let rules: Value = serde_saphyr::from_str(&read_source("contrib/prometheus/alerts.yml")).expect("invalid YAML");
-    let paper = read_source("docs/operations/alerts.md");
-    let sections: Vec<&str> = paper.split("\n## ").skip(1).collect();
+    let doc = read_source("docs/operations/alerts.md");
+    let sections: Vec<&str> = doc.split("\n## ").skip(1).collect();
     let mut expressions = Vec::new();
-    let rules = rules["groups"][0]["rules"].as_array().expect("rules").clone();
+    let rules = rules["groups"][0]["rules"].as_array().expect("expected a JSON array").clone();
     for rule in &rules {
         let name = rule["alert"].as_str().expect("expected a JSON string");
         expressions.push(rule["expr"].as_str().expect("expected a JSON string").to_owned());
@@ -129,8 +129,8 @@ fn each_alert_has_metrics_that_exist_and_a_paragraph_with_a_first_command() {
         assert!(matches!(rule["labels"]["severity"].as_str(), Some("critical" | "warning" | "info")), "{name}");
         let section = sections.iter().find(|section| section.lines().next() == Some(name));
         let section = section.unwrap_or_else(|| panic!("{name} has no runbook section"));
-        let (meaning, rest) = section.split_once("\n```sh\n").unwrap_or_else(|| panic!("{name} has no command"));
-        assert!(meaning.lines().nth(1).is_some_and(|line| line.len() > 40), "{name} is not explained");
+        let (description, rest) = section.split_once("\n```sh\n").unwrap_or_else(|| panic!("{name} has no command"));
+        assert!(description.lines().nth(1).is_some_and(|line| line.len() > 40), "{name} is not explained");
         let (command, after) = rest.split_once("\n```\n").expect("unterminated code block");
         assert!(!command.is_empty() && after.trim().len() > 20, "{name}: the runbook needs a command followed by next steps");
         assert_command(name, command);
@@ -145,55 +145,55 @@ fn assert_command(alert: &str, command: &str) {
     let words: Vec<&str> = command.split_whitespace().collect();
     let Some(("etcdctl", words)) = words.split_first().map(|(first, rest)| (*first, rest)) else { return };
     let path: Vec<&str> = words.iter().take_while(|word| !word.starts_with('-')).copied().collect();
-    let said = run(Command::new(our_etcdctl()).args(path).arg("--help"));
-    let help = text(&said.stdout) + &text(&run(Command::new(our_etcdctl()).arg("options")).stdout);
-    assert!(said.status.success(), "{alert}: {command}: {help}");
+    let output = run(Command::new(our_etcdctl()).args(path).arg("--help"));
+    let help = text(&output.stdout) + &text(&run(Command::new(our_etcdctl()).arg("options")).stdout);
+    assert!(output.status.success(), "{alert}: {command}: {help}");
     for flag in words.iter().filter(|word| word.starts_with('-')) {
         let shown = help.lines().any(|line| line.split([' ', ',', '=']).any(|word| word == *flag));
         assert!(shown, "{alert}: {command}: no {flag} in {help}");
     }
 }
 
-fn there_is_curl() -> bool {
-    let there_is = Command::new("curl").arg("--version").output().is_ok();
-    if !there_is {
+fn has_curl() -> bool {
+    let available = Command::new("curl").arg("--version").output().is_ok();
+    if !available {
         oxetcd_tests::skipped!("curl is not installed");
     }
-    there_is
+    available
 }
 
 /// Returns the `sh` code blocks of a Markdown document.
-fn blocks(paper: &str) -> Vec<&str> {
-    paper.split("```sh\n").skip(1).filter_map(|rest| rest.split_once("```")).map(|(block, _)| block).collect()
+fn blocks(doc: &str) -> Vec<&str> {
+    doc.split("```sh\n").skip(1).filter_map(|rest| rest.split_once("```")).map(|(block, _)| block).collect()
 }
 
 /// Runs shell commands from the hardening guide against `server`.
-fn shell(server: &Server, lines: &[&str]) -> Said {
+fn shell(server: &Server, lines: &[&str]) -> ToolOutput {
     let script = lines.join("\n").replace("127.0.0.1:2379", &server.client_address());
-    let said = run(Command::new("sh").args(["-euc", &script]));
-    Said { code: said.status.code(), out: text(&said.stdout), err: text(&said.stderr) }
+    let output = run(Command::new("sh").args(["-euc", &script]));
+    ToolOutput { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
 }
 
 #[test]
-fn the_hardening_guides_recipes_give_what_they_say_and_no_more() {
-    if !there_is_curl() {
+fn hardening_guide_grants_exactly_the_documented_permissions() {
+    if !has_curl() {
         return;
     }
-    let paper = read_source("docs/security/hardening.md");
-    let blocks = blocks(&paper);
-    let [words, on, recipes @ .., leaving] = blocks.as_slice() else { panic!("blocks: {blocks:?}") };
-    let folder = TempDir::new("hardening");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[QUICK]).start();
-    let done = shell(&server, &[&[*words, *on], recipes].concat());
-    assert_eq!(done.code, Some(0), "{done:?}");
+    let doc = read_source("docs/security/hardening.md");
+    let blocks = blocks(&doc);
+    let [helpers, enable_auth, recipes @ .., remove_user] = blocks.as_slice() else { panic!("blocks: {blocks:?}") };
+    let dir = TempDir::new("hardening");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST]).start();
+    let result = shell(&server, &[&[*helpers, *enable_auth], recipes].concat());
+    assert_eq!(result.code, Some(0), "{result:?}");
 
     let put = |key: &str| format!("ask kv/put \"{{\\\"key\\\":\\\"$(b64 {key})\\\",\\\"value\\\":\\\"eA==\\\"}}\"");
     let get = |key: &str| format!("ask kv/range \"{{\\\"key\\\":\\\"$(b64 {key})\\\"}}\"");
-    let may = |user: &str, line: &str| {
+    let is_allowed = |user: &str, line: &str| {
         let login = format!("TOKEN=$(login {user})");
-        let said = shell(&server, &[words, &login, line]);
-        assert!(said.code == Some(0) || said.err.contains("403"), "{user} {line}: {said:?}");
-        said.code == Some(0)
+        let output = shell(&server, &[helpers, &login, line]);
+        assert!(output.code == Some(0) || output.err.contains("403"), "{user} {line}: {output:?}");
+        output.code == Some(0)
     };
     let (app, dashboard, worker, root) =
         ("app change-me-app", "dashboard change-me-dashboard", "worker-1 change-me-worker", "root change-me-root");
@@ -212,27 +212,27 @@ fn the_hardening_guides_recipes_give_what_they_say_and_no_more() {
         (worker, get("/app/results/1/x"), false),
         (worker, put("/app/results/2/x"), false),
     ] {
-        assert_eq!(may(user, &line), allowed, "{user}: {line}");
+        assert_eq!(is_allowed(user, &line), allowed, "{user}: {line}");
     }
-    let nobody = shell(&server, &[words, &get("/app/a")]);
-    assert_ne!(nobody.code, Some(0), "{nobody:?}");
+    let anonymous = shell(&server, &[helpers, &get("/app/a")]);
+    assert_ne!(anonymous.code, Some(0), "{anonymous:?}");
 
     // Removing a user also invalidates that user's existing token.
     let token = format!("LEFT=$(login {worker}); TOKEN=$LEFT");
     let login = format!("TOKEN=$(login {root})");
     let after = format!("TOKEN=$LEFT; {}", put("/app/results/1/y"));
-    let gone =
-        shell(&server, &[words, &token, &put("/app/results/1/y"), "echo before", &login, leaving, "echo left", &after]);
-    assert!(gone.out.contains("before") && gone.out.contains("left") && gone.code != Some(0), "{gone:?}");
+    let after_removal =
+        shell(&server, &[helpers, &token, &put("/app/results/1/y"), "echo before", &login, remove_user, "echo left", &after]);
+    assert!(after_removal.out.contains("before") && after_removal.out.contains("left") && after_removal.code != Some(0), "{after_removal:?}");
     for path in ["/health", "/livez", "/readyz", "/metrics"] {
         assert_eq!(web::send(&server.client_address(), "GET", path, &[], "").status, 200, "{path}");
     }
 }
 
 #[test]
-fn the_advisories_tests_are_there() {
-    let paper = read_source("docs/security/threat-model.md");
-    let (_, table) = paper.split_once("## etcd's advisories").expect("the section is missing from the document");
+fn tests_cited_for_advisories_exist() {
+    let doc = read_source("docs/security/threat-model.md");
+    let (_, table) = doc.split_once("## etcd's advisories").expect("the section is missing from the document");
     let rows: Vec<&str> =
         table.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| advisory")).collect();
     assert!(rows.len() > 12, "{rows:#?}");
@@ -254,25 +254,25 @@ fn the_advisories_tests_are_there() {
 }
 
 /// Runs curl over TLS with the client certificate `name`.
-fn curl(folder: &Path, ca: &Authority, name: &str, words: &[&str]) -> Said {
+fn curl(dir: &Path, ca: &TestCa, name: &str, args: &[&str]) -> ToolOutput {
     let mut command = Command::new("curl");
-    command.current_dir(folder).args(["-sS", "--max-time", "20", "--cacert", &ca.file()]);
-    command.args(["--cert", &format!("{name}.crt"), "--key", &format!("{name}.key")]).args(words);
-    let said = run(&mut command);
-    Said { code: said.status.code(), out: text(&said.stdout), err: text(&said.stderr) }
+    command.current_dir(dir).args(["-sS", "--max-time", "20", "--cacert", &ca.file()]);
+    command.args(["--cert", &format!("{name}.crt"), "--key", &format!("{name}.key")]).args(args);
+    let output = run(&mut command);
+    ToolOutput { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
 }
 
 /// GHSA-3wh4-j44w-pg92: with a separate HTTP listener, Go etcd's gRPC listener did not check the certificate revocation list.
 #[test]
-fn who_is_revoked_is_let_in_by_no_listener() {
-    if !there_is_curl() {
+fn every_listener_rejects_revoked_certificates() {
+    if !has_curl() {
         return;
     }
-    let folder = TempDir::new("revoked-everywhere");
-    let ca = Authority::new(folder.path(), "ca");
-    let server = ca.issue(&Wish::both("server", "etcd", HERE));
-    ca.issue(&Wish::both("good", "good", HERE));
-    let revoked = ca.issue(&Wish::both("revoked", "revoked", HERE));
+    let dir = TempDir::new("revoked-everywhere");
+    let ca = TestCa::new(dir.path(), "ca");
+    let server = ca.issue(&CertSpec::both("server", "etcd", LOCAL_HOSTS));
+    ca.issue(&CertSpec::both("good", "good", LOCAL_HOSTS));
+    let revoked = ca.issue(&CertSpec::both("revoked", "revoked", LOCAL_HOSTS));
     let list = ca.revoke("list", &[&revoked]).display().to_string();
     let (metrics, http) = free_ports();
     let (metrics, http) = (format!("https://127.0.0.1:{metrics}"), format!("https://127.0.0.1:{http}"));
@@ -289,21 +289,21 @@ fn who_is_revoked_is_let_in_by_no_listener() {
     flags.extend(server.flags("cert-file", "key-file"));
     flags.extend(server.flags("peer-cert-file", "peer-key-file"));
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let server = Launch::new(&our_etcd(), &folder.join("data")).with_tls(true, true).with_flags(&flags).start();
-    let doors = [
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_tls(true, true).with_flags(&flags).start();
+    let listeners = [
         ("HTTP", format!("{http}/version")),
         ("metrics", format!("{metrics}/metrics")),
         ("peers", format!("{}/version", server.launch().peer_url())),
     ];
-    for (door, url) in &doors {
-        let good = curl(folder.path(), &ca, "good", &["-f", url]);
-        assert!(good.code == Some(0) && good.out.contains("etcd"), "{door}: {good:?}");
-        let out = curl(folder.path(), &ca, "revoked", &[url]);
-        assert!(out.code != Some(0) && out.out.is_empty(), "{door}: {out:?}");
+    for (listener, url) in &listeners {
+        let good = curl(dir.path(), &ca, "good", &["-f", url]);
+        assert!(good.code == Some(0) && good.out.contains("etcd"), "{listener}: {good:?}");
+        let out = curl(dir.path(), &ca, "revoked", &[url]);
+        assert!(out.code != Some(0) && out.out.is_empty(), "{listener}: {out:?}");
     }
     let grpc = |name: &str| {
         let mut etcdctl = Command::new(our_etcdctl());
-        etcdctl.current_dir(folder.path()).args(["--command-timeout=5s", "--cacert", &ca.file(), "--endpoints"]);
+        etcdctl.current_dir(dir.path()).args(["--command-timeout=5s", "--cacert", &ca.file(), "--endpoints"]);
         etcdctl.arg(server.client_url()).args([format!("--cert={name}.crt"), format!("--key={name}.key")]);
         run(etcdctl.args(["put", "a", "b"])).status.success()
     };
@@ -312,24 +312,24 @@ fn who_is_revoked_is_let_in_by_no_listener() {
 
 /// CVE-2018-16886: Go etcd's gateway dialed its own server with the server's certificate, so every gateway client was authenticated as that certificate's common name.
 #[test]
-fn the_gateway_never_speaks_as_the_servers_certificate() {
-    if !there_is_curl() {
+fn gateway_clients_do_not_inherit_server_identity() {
+    if !has_curl() {
         return;
     }
-    let folder = TempDir::new("gateway-name");
-    let ca = Authority::new(folder.path(), "ca");
-    let server = ca.issue(&Wish::both("server", "root", HERE));
-    ca.issue(&Wish::client("alice", "alice"));
-    ca.issue(&Wish::client("nameless", ""));
+    let dir = TempDir::new("gateway-name");
+    let ca = TestCa::new(dir.path(), "ca");
+    let server = ca.issue(&CertSpec::both("server", "root", LOCAL_HOSTS));
+    ca.issue(&CertSpec::client("alice", "alice"));
+    ca.issue(&CertSpec::client("nameless", ""));
     let trust = format!("--trusted-ca-file={}", ca.file());
     let flags =
-        [server.flags("cert-file", "key-file").to_vec(), vec![trust, "--client-cert-auth".into(), QUICK.into()]];
+        [server.flags("cert-file", "key-file").to_vec(), vec![trust, "--client-cert-auth".into(), MIN_BCRYPT_COST.into()]];
     let flags = flags.concat();
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let server = Launch::new(&our_etcd(), &folder.join("data")).with_tls(true, false).with_flags(&flags).start();
-    let ask = |who: &str, path: &str, body: &str, more: &[&str]| {
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_tls(true, false).with_flags(&flags).start();
+    let post = |cert: &str, path: &str, body: &str, more: &[&str]| {
         let url = format!("{}/v3/{path}", server.client_url());
-        curl(folder.path(), &ca, who, &[&["-f", "-d", body, &url], more].concat())
+        curl(dir.path(), &ca, cert, &[&["-f", "-d", body, &url], more].concat())
     };
     for (path, body) in [
         ("auth/user/add", r#"{"name":"root","password":"r"}"#),
@@ -337,11 +337,11 @@ fn the_gateway_never_speaks_as_the_servers_certificate() {
         ("auth/user/add", r#"{"name":"alice","options":{"no_password":true}}"#),
         ("auth/enable", "{}"),
     ] {
-        let done = ask("nameless", path, body, &[]);
-        assert_eq!(done.code, Some(0), "{path}: {done:?}");
+        let result = post("nameless", path, body, &[]);
+        assert_eq!(result.code, Some(0), "{path}: {result:?}");
     }
     let key = r#"{"key":"YQ=="}"#;
-    for (who, path, body) in [
+    for (cert, path, body) in [
         ("alice", "kv/put", key),
         ("alice", "auth/user/list", "{}"),
         ("nameless", "kv/put", key),
@@ -349,24 +349,24 @@ fn the_gateway_never_speaks_as_the_servers_certificate() {
     ] {
         // Repeat to catch a race: over HTTP/2, a response sent before the request body was read was sometimes lost (curl exit code 92).
         for _ in 0..5 {
-            let refused = ask(who, path, body, &[]);
-            assert!(refused.code == Some(22) && refused.out.is_empty(), "{who} {path}: {refused:?}");
+            let refused = post(cert, path, body, &[]);
+            assert!(refused.code == Some(22) && refused.out.is_empty(), "{cert} {path}: {refused:?}");
         }
     }
-    let login = ask("nameless", "auth/authenticate", r#"{"name":"root","password":"r"}"#, &[]);
+    let login = post("nameless", "auth/authenticate", r#"{"name":"root","password":"r"}"#, &[]);
     let login: Value = serde_json::from_str(&login.out).unwrap_or_else(|e| panic!("{e}: {login:?}"));
     let token = format!("Authorization: {}", login["token"].as_str().expect("expected a JSON string"));
-    let range = || ask("nameless", "kv/range", key, &["-H", &token]);
+    let range = || post("nameless", "kv/range", key, &["-H", &token]);
     assert!(range().code == Some(0) && !range().out.contains("kvs"), "the rejected puts should not have written the key: {:?}", range());
-    assert_eq!(ask("nameless", "kv/put", key, &["-H", &token]).code, Some(0), "a put with root's token should succeed");
+    assert_eq!(post("nameless", "kv/put", key, &["-H", &token]).code, Some(0), "a put with root's token should succeed");
     assert!(range().out.contains("kvs"), "{:?}", range());
 }
 
 /// etcd#22143: clients that never finish their request headers may stay connected for five minutes, but must not block other clients.
 #[test]
-fn clients_whose_headers_never_end_keep_nobody_waiting() {
-    let folder = TempDir::new("slow-headers");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+fn slow_headers_do_not_block_other_clients() {
+    let dir = TempDir::new("slow-headers");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let address = server.client_address();
     let begin = |n: usize| {
         let mut stream = TcpStream::connect(&address).expect("failed to connect");
@@ -389,9 +389,9 @@ fn clients_whose_headers_never_end_keep_nobody_waiting() {
     first
         .write_all(b"\r\nContent-Length: 14\r\nConnection: close\r\n\r\n{\"key\":\"YQ==\"}")
         .expect("write failed");
-    let mut answer = String::new();
-    first.read_to_string(&mut answer).expect("read failed");
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let mut response = String::new();
+    first.read_to_string(&mut response).expect("read failed");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
 /// Each table row in docs/TUTORIALS.md must either name existing tests and their file, or be marked as checked by hand.
@@ -402,22 +402,22 @@ fn tutorials_name_tests_that_exist() {
     let cells = page.lines().filter_map(|line| line.strip_prefix("| ")?.strip_suffix(" |")?.rsplit_once(" | "));
     for (_, cell) in cells.filter(|(_, cell)| *cell != "test" && !cell.starts_with("by hand: ")) {
         assert!(cell.contains(" in "), "{cell:?} names no test");
-        let mut waiting: Vec<&str> = Vec::new();
+        let mut pending: Vec<&str> = Vec::new();
         for (n, part) in cell.split('`').enumerate() {
             if n % 2 == 1 {
-                waiting.push(part);
+                pending.push(part);
             } else if let Some(path) =
                 part.split_whitespace().find(|word| word.ends_with(".rs") || word.ends_with(".rs,"))
             {
                 let source = read_source(path.trim_end_matches(','));
-                for name in waiting.drain(..) {
-                    let is_there = source.contains(&format!("fn {name}(")) || source.contains(&format!(" {name} => "));
-                    assert!(is_there, "{path} has no {name}");
+                for name in pending.drain(..) {
+                    let exists = source.contains(&format!("fn {name}(")) || source.contains(&format!(" {name} => "));
+                    assert!(exists, "{path} has no {name}");
                     named += 1;
                 }
             }
         }
-        assert!(waiting.is_empty(), "{cell}: no source file is given for {waiting:?}");
+        assert!(pending.is_empty(), "{cell}: no source file is given for {pending:?}");
     }
     assert!(named > 20, "found only {named} test names; the table format may have changed");
 }

@@ -2,11 +2,11 @@
 //!
 //! Network faults require root and `ip`. Without them, the tests report that they use only kills and pauses. For a longer run, set `OXETCD_ROUNDS=200 OXETCD_SEED=4711`.
 
-use oxetcd_tests::cluster::Seats;
-use oxetcd_tests::linear::{Call, Judged, Operation, Outcome, check};
+use oxetcd_tests::cluster::TestCluster;
+use oxetcd_tests::linear::{Call, CheckStats, Operation, Outcome, check};
 use oxetcd_tests::net::{self, Net};
-use oxetcd_tests::places::{count, go_etcd, our_etcd};
-use oxetcd_tests::recorder::{Habits, Recorder, judge, send};
+use oxetcd_tests::paths::{env_count, go_etcd, oxetcd_binary};
+use oxetcd_tests::recorder::{WorkloadConfig, Recorder, verify_history, send};
 use oxetcd_tests::rng::Rng;
 use oxetcd_tests::temp::TempDir;
 use rustix::process::Signal;
@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// Maximum time for the majority to resume serving after a fault.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -28,10 +28,10 @@ enum Fault {
     IsolateLeader,
     IsolateFollower,
     /// Drops peer traffic to the leader, which can still send.
-    DeafLeader,
+    DropLeaderInbound,
     /// Drops peer traffic from the leader, which can still receive.
-    MuteLeader,
-    DeafFollower,
+    DropLeaderOutbound,
+    DropFollowerInbound,
     /// Partitions the leader from one follower. The third member can reach both.
     CutPair,
     /// Throttles the leader's network link to almost no throughput.
@@ -39,27 +39,27 @@ enum Fault {
     SlowFollower,
 }
 
-const WITH_CUTS: [Fault; 13] = [
-    Fault::MuteLeader,
+const ALL_FAULTS: [Fault; 13] = [
+    Fault::DropLeaderOutbound,
     Fault::KillLeader,
     Fault::IsolateLeader,
     Fault::PauseLeader,
-    Fault::DeafLeader,
+    Fault::DropLeaderInbound,
     Fault::SlowFollower,
     Fault::CutPair,
     Fault::KillAll,
     Fault::IsolateFollower,
-    Fault::DeafFollower,
+    Fault::DropFollowerInbound,
     Fault::SlowLeader,
     Fault::KillFollower,
     Fault::PauseFollower,
 ];
-const WITHOUT: [Fault; 5] =
+const PROCESS_FAULTS: [Fault; 5] =
     [Fault::KillLeader, Fault::PauseLeader, Fault::KillAll, Fault::KillFollower, Fault::PauseFollower];
 
 /// A cluster under load, with the means to inject faults into it.
 struct Trial<'a> {
-    seats: Seats,
+    cluster: TestCluster,
     net: Option<&'a Net>,
     rng: Rng,
     load: Recorder,
@@ -68,36 +68,36 @@ struct Trial<'a> {
 impl Trial<'_> {
     /// Injects one fault and heals it. Returns how long the majority took to resume serving.
     async fn round(&mut self, fault: Fault, leader: usize) -> Duration {
-        let follower = (leader + 1 + self.rng.below(2) as usize) % self.seats.count();
-        let began = Instant::now();
-        self.begin(fault, leader, follower);
+        let follower = (leader + 1 + self.rng.below(2) as usize) % self.cluster.count();
+        let start = Instant::now();
+        self.inject(fault, leader, follower);
         let served = match fault {
-            Fault::KillAll => began,
+            Fault::KillAll => start,
             _ => self
                 .load
-                .progress(10, PATIENCE)
+                .wait_for_writes(10, TIMEOUT)
                 .await
-                .unwrap_or_else(|e| panic!("{fault:?}: {e}\n{}", self.seats.logs())),
+                .unwrap_or_else(|e| panic!("{fault:?}: {e}\n{}", self.cluster.logs())),
         };
         // Randomize the fault's duration to be both shorter and longer than an election.
         tokio::time::sleep(Duration::from_millis(self.rng.below(1500))).await;
-        self.end(fault, leader, follower);
-        self.seats.agree().await;
-        served - began
+        self.heal(fault, leader, follower);
+        self.cluster.assert_consistent().await;
+        served - start
     }
 
-    fn begin(&mut self, fault: Fault, leader: usize, follower: usize) {
+    fn inject(&mut self, fault: Fault, leader: usize, follower: usize) {
         match fault {
-            Fault::KillLeader => self.seats.kill(leader),
-            Fault::KillFollower => self.seats.kill(follower),
-            Fault::KillAll => (0..self.seats.count()).for_each(|n| self.seats.kill(n)),
-            Fault::PauseLeader => self.seats.server(leader).pause(),
-            Fault::PauseFollower => self.seats.server(follower).pause(),
+            Fault::KillLeader => self.cluster.kill(leader),
+            Fault::KillFollower => self.cluster.kill(follower),
+            Fault::KillAll => (0..self.cluster.count()).for_each(|n| self.cluster.kill(n)),
+            Fault::PauseLeader => self.cluster.server(leader).pause(),
+            Fault::PauseFollower => self.cluster.server(follower).pause(),
             Fault::IsolateLeader => self.cut(leader, true, true),
             Fault::IsolateFollower => self.cut(follower, true, true),
-            Fault::MuteLeader => self.cut(leader, true, false),
-            Fault::DeafLeader => self.cut(leader, false, true),
-            Fault::DeafFollower => self.cut(follower, false, true),
+            Fault::DropLeaderOutbound => self.cut(leader, true, false),
+            Fault::DropLeaderInbound => self.cut(leader, false, true),
+            Fault::DropFollowerInbound => self.cut(follower, false, true),
             Fault::CutPair => self.net().cut_both(leader, follower),
             Fault::SlowLeader => self.net().slow_down(leader),
             Fault::SlowFollower => self.net().slow_down(follower),
@@ -105,13 +105,13 @@ impl Trial<'_> {
     }
 
     /// Drops a member's outbound peer traffic, its inbound peer traffic, or both.
-    fn cut(&self, one: usize, mute: bool, deaf: bool) {
-        for other in (0..self.seats.count()).filter(|n| *n != one) {
-            if mute {
-                self.net().cut(one, other);
+    fn cut(&self, member: usize, outbound: bool, inbound: bool) {
+        for other in (0..self.cluster.count()).filter(|n| *n != member) {
+            if outbound {
+                self.net().cut(member, other);
             }
-            if deaf {
-                self.net().cut(other, one);
+            if inbound {
+                self.net().cut(other, member);
             }
         }
     }
@@ -120,13 +120,13 @@ impl Trial<'_> {
         self.net.expect("network faults require a test network")
     }
 
-    fn end(&mut self, fault: Fault, leader: usize, follower: usize) {
+    fn heal(&mut self, fault: Fault, leader: usize, follower: usize) {
         match fault {
-            Fault::KillLeader => self.seats.start(leader),
-            Fault::KillFollower => self.seats.start(follower),
-            Fault::KillAll => self.seats.start_these(&(0..self.seats.count()).collect::<Vec<_>>()),
-            Fault::PauseLeader => self.seats.server(leader).signal(Signal::CONT),
-            Fault::PauseFollower => self.seats.server(follower).signal(Signal::CONT),
+            Fault::KillLeader => self.cluster.start(leader),
+            Fault::KillFollower => self.cluster.start(follower),
+            Fault::KillAll => self.cluster.start_members(&(0..self.cluster.count()).collect::<Vec<_>>()),
+            Fault::PauseLeader => self.cluster.server(leader).signal(Signal::CONT),
+            Fault::PauseFollower => self.cluster.server(follower).signal(Signal::CONT),
             _ => self.net().heal(),
         }
     }
@@ -135,149 +135,149 @@ impl Trial<'_> {
 /// Flags for fast leader failure detection and frequent raft log compaction.
 const FLAGS: [&str; 3] = ["--heartbeat-interval=50", "--election-timeout=500", "--snapshot-count=500"];
 
-fn found(net: Option<&Net>, binaries: &[PathBuf], folder: &TempDir) -> Seats {
-    Seats::found_placed(binaries, folder.path(), |n, launch| {
-        let launch = net.map_or_else(|| launch.clone(), |net| net.place(n, launch.clone()));
+fn bootstrap(net: Option<&Net>, binaries: &[PathBuf], dir: &TempDir) -> TestCluster {
+    TestCluster::bootstrap_with(binaries, dir.path(), |n, launch| {
+        let launch = net.map_or_else(|| launch.clone(), |net| net.configure_member(n, launch.clone()));
         launch.with_flags(&FLAGS)
     })
 }
 
 /// Makes each member in `killed` the leader and kills it. Then runs `rounds`, whose numbers select the faults, and verifies the history.
-async fn suffer(net: Option<&Net>, binaries: &[PathBuf], killed: &[usize], rounds: Range<u64>, seed: u64) -> Judged {
-    let folder = TempDir::for_cluster("partitions");
-    let seats = found(net, binaries, &folder);
-    let load = Recorder::start(Habits { seed, ..Habits::default() }, seats.urls());
-    let mut trial = Trial { seats, net, rng: Rng::new(seed ^ rounds.start), load };
+async fn run_faults(net: Option<&Net>, binaries: &[PathBuf], killed: &[usize], rounds: Range<u64>, seed: u64) -> CheckStats {
+    let dir = TempDir::for_cluster("partitions");
+    let cluster = bootstrap(net, binaries, &dir);
+    let load = Recorder::start(WorkloadConfig { seed, ..WorkloadConfig::default() }, cluster.urls());
+    let mut trial = Trial { cluster, net, rng: Rng::new(seed ^ rounds.start), load };
     for leader in killed {
-        trial.seats.let_lead(*leader).await;
+        trial.cluster.ensure_leader(*leader).await;
         let served = trial.round(Fault::KillLeader, *leader).await;
         println!("killed leader {}; service resumed after {served:.1?}", binaries[*leader].display());
     }
     let needs_slow_links = |fault: &Fault| matches!(fault, Fault::SlowLeader | Fault::SlowFollower);
-    let mut faults = if net.is_some() { WITH_CUTS.to_vec() } else { WITHOUT.to_vec() };
-    faults.retain(|fault| !needs_slow_links(fault) || net.is_some_and(|net| net.slows));
+    let mut faults = if net.is_some() { ALL_FAULTS.to_vec() } else { PROCESS_FAULTS.to_vec() };
+    faults.retain(|fault| !needs_slow_links(fault) || net.is_some_and(|net| net.supports_slow_links));
     for round in rounds {
         let fault = faults[(round % faults.len() as u64) as usize];
-        let leader = trial.seats.leader().await;
+        let leader = trial.cluster.leader().await;
         let served = trial.round(fault, leader).await;
         println!("round {round}: {fault:?}; service resumed after {served:.1?}");
     }
-    let record = trial.load.end().await;
+    let record = trial.load.finish().await;
     println!("errors: {:?}", record.errors);
-    judge(&trial.seats, &record).await
+    verify_history(&trial.cluster, &record).await
 }
 
 fn trial(name: &str, binaries: &[PathBuf], killed: &[usize], rounds: Range<u64>) {
-    let (seed, began) = (count("OXETCD_SEED", 1), Instant::now());
+    let (seed, start) = (env_count("OXETCD_SEED", 1), Instant::now());
     let net = Net::routed(binaries.len());
     if net.is_none() {
         println!("{name}: network faults are unavailable; using only kills and pauses");
     }
     println!("{name}: OXETCD_SEED={seed}, rounds {rounds:?}");
-    let judged = net::run(net.as_ref(), suffer(net.as_ref(), binaries, killed, rounds.clone(), seed));
-    assert!(judged.written as u64 > rounds.end - rounds.start, "the workload wrote too little: {judged:?}");
-    println!("{name}: {judged:?} in {:.1?}", began.elapsed());
+    let summary = net::run(net.as_ref(), run_faults(net.as_ref(), binaries, killed, rounds.clone(), seed));
+    assert!(summary.written as u64 > rounds.end - rounds.start, "the workload wrote too little: {summary:?}");
+    println!("{name}: {summary:?} in {:.1?}", start.elapsed());
 }
 
 fn rounds() -> u64 {
-    count("OXETCD_ROUNDS", 10)
+    env_count("OXETCD_ROUNDS", 10)
 }
 
 /// Runs the fault rounds on a mixed cluster with `ours` oxetcd members, after first killing an oxetcd leader and a Go etcd leader.
 fn mixed(name: &str, version: &str, ours: usize, rounds: Range<u64>) {
     let Some(go) = go_etcd(version) else { return };
-    let mut binaries = vec![our_etcd(); ours];
+    let mut binaries = vec![oxetcd_binary(); ours];
     binaries.resize(3, go);
     trial(name, &binaries, &[0, 2], rounds);
 }
 
 #[test]
-fn three_of_ours_stay_one_store() {
-    trial("3 oxetcd", &[our_etcd(), our_etcd(), our_etcd()], &[], 0..rounds().max(WITH_CUTS.len() as u64));
+fn oxetcd_cluster_is_linearizable_under_faults() {
+    trial("3 oxetcd", &[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], &[], 0..rounds().max(ALL_FAULTS.len() as u64));
 }
 
 #[test]
-fn two_of_ours_and_one_of_gos_stay_one_store() {
+fn cluster_with_one_go_3_7_member_is_linearizable() {
     mixed("2 oxetcd, 1 Go etcd 3.7", "3.7", 2, 2..2 + rounds().div_ceil(3));
 }
 
 #[test]
-fn one_of_ours_and_two_of_gos_stay_one_store() {
+fn cluster_with_two_go_3_7_members_is_linearizable() {
     mixed("1 oxetcd, 2 Go etcd 3.7", "3.7", 1, 0..rounds().div_ceil(3));
 }
 
 #[test]
-fn one_of_ours_and_two_of_gos_3_6_stay_one_store() {
+fn cluster_with_two_go_3_6_members_is_linearizable() {
     mixed("1 oxetcd, 2 Go etcd 3.6", "3.6", 1, 4..4 + rounds().div_ceil(3));
 }
 
 #[test]
-fn two_of_ours_and_one_of_gos_3_6_stay_one_store() {
+fn cluster_with_one_go_3_6_member_is_linearizable() {
     mixed("2 oxetcd, 1 Go etcd 3.6", "3.6", 2, 8..8 + rounds() / 10);
 }
 
 #[test]
-fn one_of_ours_and_two_of_gos_3_5_stay_one_store() {
+fn cluster_with_two_go_3_5_members_is_linearizable() {
     mixed("1 oxetcd, 2 Go etcd 3.5", "3.5", 1, 9..9 + rounds() / 10);
 }
 
 #[test]
-fn two_of_ours_and_one_of_gos_3_5_stay_one_store() {
+fn cluster_with_one_go_3_5_member_is_linearizable() {
     mixed("2 oxetcd, 1 Go etcd 3.5", "3.5", 2, 10..10 + rounds() / 10);
 }
 
 /// Partitions the leader and one follower from the other three members. The minority must not serve writes or linearizable reads.
 #[test]
-fn three_of_five_go_on_without_the_leader_and_its_follower() {
+fn majority_continues_when_leader_is_in_minority() {
     let Some(net) = Net::routed(5) else { return };
     net::run(Some(&net), async {
-        let folder = TempDir::for_cluster("minority");
-        let seats = found(Some(&net), &vec![our_etcd(); 5], &folder);
-        seats.let_lead(0).await;
-        let load = Recorder::start(Habits::default(), seats.urls());
-        for few in 0..2 {
-            (2..5).for_each(|many| net.cut_both(few, many));
+        let dir = TempDir::for_cluster("minority");
+        let cluster = bootstrap(Some(&net), &vec![oxetcd_binary(); 5], &dir);
+        cluster.ensure_leader(0).await;
+        let load = Recorder::start(WorkloadConfig::default(), cluster.urls());
+        for minority in 0..2 {
+            (2..5).for_each(|majority| net.cut_both(minority, majority));
         }
-        seats.leader_among(&[2, 3, 4]).await;
-        load.progress(50, PATIENCE).await.expect("the majority should keep serving");
-        for few in 0..2 {
-            send(&seats.wire(few), "r/0", Call::Get, false).await.expect_err("the minority should not serve linearizable reads");
+        cluster.leader_among(&[2, 3, 4]).await;
+        load.wait_for_writes(50, TIMEOUT).await.expect("the majority should keep serving");
+        for minority in 0..2 {
+            send(&cluster.wire(minority), "r/0", Call::Get, false).await.expect_err("the minority should not serve linearizable reads");
         }
         net.heal();
-        seats.agree().await;
-        println!("{:?}", judge(&seats, &load.end().await).await);
+        cluster.assert_consistent().await;
+        println!("{:?}", verify_history(&cluster, &load.finish().await).await);
     });
 }
 
 /// Tests the linearizability checker itself: it must flag a stale read from a partitioned leader.
 #[test]
-fn stale_reads_are_found_out() {
+fn checker_detects_stale_reads() {
     let Some(net) = Net::routed(3) else { return };
     net::run(Some(&net), async {
-        let folder = TempDir::for_cluster("stale");
-        let seats = found(Some(&net), &vec![our_etcd(); 3], &folder);
-        let leader = seats.leader().await;
+        let dir = TempDir::for_cluster("stale");
+        let cluster = bootstrap(Some(&net), &vec![oxetcd_binary(); 3], &dir);
+        let leader = cluster.leader().await;
         let mut history = Vec::new();
-        asked(&mut history, &seats, leader, Call::Put(1)).await.expect("put at the leader failed");
+        send_and_record(&mut history, &cluster, leader, Call::Put(1)).await.expect("put at the leader failed");
         for other in (0..3).filter(|n| *n != leader) {
             net.cut_both(leader, other);
         }
-        let (mut value, end) = (2, Instant::now() + PATIENCE);
-        while asked(&mut history, &seats, (leader + 1) % 3, Call::Put(value)).await.is_none() {
-            assert!(Instant::now() < end, "no other leader\n{}", seats.logs());
+        let (mut value, deadline) = (2, Instant::now() + TIMEOUT);
+        while send_and_record(&mut history, &cluster, (leader + 1) % 3, Call::Put(value)).await.is_none() {
+            assert!(Instant::now() < deadline, "no other leader\n{}", cluster.logs());
             value += 1;
         }
-        assert_eq!(check(&history).map(|judged| judged.written), Ok(2));
-        asked(&mut history, &seats, leader, Call::Get).await.expect("a serializable read should work without a quorum");
-        let refused = check(&history).expect_err("the checker should detect the stale read");
-        assert!(refused.contains("revision went backward"), "{refused}");
+        assert_eq!(check(&history).map(|summary| summary.written), Ok(2));
+        send_and_record(&mut history, &cluster, leader, Call::Get).await.expect("a serializable read should work without a quorum");
+        let violation = check(&history).expect_err("the checker should detect the stale read");
+        assert!(violation.contains("revision went backward"), "{violation}");
     });
 }
 
 /// Sends a request and records it in `history` as ordered after all earlier operations. Reads are serializable.
-async fn asked(history: &mut Vec<Operation>, seats: &Seats, n: usize, call: Call) -> Option<Outcome> {
-    let answer = send(&seats.wire(n), "r/k", call, true).await.ok();
-    let (from, outcome) = (2 * history.len() as u64, answer.unwrap_or(Outcome::Unknown));
-    history.push(Operation { key: "r/k".to_owned(), call, from, till: from + 1, outcome });
-    answer
+async fn send_and_record(history: &mut Vec<Operation>, cluster: &TestCluster, n: usize, call: Call) -> Option<Outcome> {
+    let response = send(&cluster.wire(n), "r/k", call, true).await.ok();
+    let (from, outcome) = (2 * history.len() as u64, response.unwrap_or(Outcome::Unknown));
+    history.push(Operation { key: "r/k".to_owned(), call, start: from, end: from + 1, outcome });
+    response
 }

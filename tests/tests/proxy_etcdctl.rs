@@ -2,11 +2,11 @@
 
 mod tools;
 
-use oxetcd_tests::cluster::Seats;
-use oxetcd_tests::places::our_etcd;
+use oxetcd_tests::cluster::TestCluster;
+use oxetcd_tests::paths::oxetcd_binary;
 use oxetcd_tests::process::Proxy;
 use oxetcd_tests::temp::TempDir;
-use tools::{Said, ask, insist, our_etcdctl, our_etcdutl, words};
+use tools::{ToolOutput, run_tool, retry_on_election, our_etcdctl, our_etcdutl, split_args};
 
 /// Pairs of an etcdctl command and its stdin.
 const LINES: &[(&str, &str)] = &[
@@ -48,50 +48,50 @@ const LINES: &[(&str, &str)] = &[
 ];
 
 /// Removes output that differs between clusters, such as cluster and member IDs.
-fn comparable(mut said: Said) -> Said {
-    let numbered = |line: &str| {
+fn comparable(mut output: ToolOutput) -> ToolOutput {
+    let has_id = |line: &str| {
         line.starts_with("\"ClusterID\"") || line.starts_with("\"MemberID\"") || line.starts_with("\"RaftTerm\"")
     };
-    let kept: Vec<&str> = said.out.lines().filter(|line| !numbered(line)).collect();
+    let kept: Vec<&str> = output.out.lines().filter(|line| !has_id(line)).collect();
     // Drop lock keys, because they end with a lease ID.
     let kept = kept.into_iter().filter(|line| !line.starts_with("name/"));
-    said.out = kept.collect::<Vec<_>>().join("\n");
+    output.out = kept.collect::<Vec<_>>().join("\n");
     // Drop the client's retry log lines, because they contain addresses and timestamps.
-    said.err = said.err.lines().filter(|line| !line.starts_with('{')).collect::<Vec<_>>().join("\n");
-    said
+    output.err = output.err.lines().filter(|line| !line.starts_with('{')).collect::<Vec<_>>().join("\n");
+    output
 }
 
-fn all_said(folder: &TempDir, endpoints: &str) -> Vec<Said> {
+fn run_all(dir: &TempDir, endpoints: &str) -> Vec<ToolOutput> {
     let endpoints = format!("--endpoints={endpoints}");
-    let say = |(line, input): &(&str, &str)| {
-        let arguments: Vec<String> = [endpoints.clone()].into_iter().chain(words(line)).collect();
-        let run = || ask(&our_etcdctl(), folder.path(), &[], &arguments, input.as_bytes());
-        comparable(insist(run))
+    let run_command = |(line, input): &(&str, &str)| {
+        let arguments: Vec<String> = [endpoints.clone()].into_iter().chain(split_args(line)).collect();
+        let run = || run_tool(&our_etcdctl(), dir.path(), &[], &arguments, input.as_bytes());
+        comparable(retry_on_election(run))
     };
-    LINES.iter().map(say).collect()
+    LINES.iter().map(run_command).collect()
 }
 
 #[test]
-fn etcdctl_is_told_the_same_through_a_proxy_before_three_members() {
-    let folder = TempDir::for_cluster("proxy-etcdctl");
-    let found = |name: &str| Seats::found(&vec![our_etcd(); 3], &folder.join(name), &[]);
-    let (direct, behind) = (found("direct"), found("behind"));
-    let flags = [format!("--endpoints={}", behind.urls().join(",")), "--advertise-client-url=".to_owned()];
-    let proxy = Proxy::start(&our_etcd(), "grpc-proxy", &[&flags[0], &flags[1]], "started gRPC proxy");
-    let theirs = all_said(&folder, &direct.urls().join(","));
-    let ours = all_said(&folder, proxy.address());
-    for ((line, theirs), ours) in LINES.iter().zip(&theirs).zip(&ours) {
-        assert_eq!(ours, theirs, "{}", line.0);
+fn etcdctl_output_is_unchanged_through_proxy() {
+    let dir = TempDir::for_cluster("proxy-etcdctl");
+    let bootstrap = |name: &str| TestCluster::bootstrap(&vec![oxetcd_binary(); 3], &dir.join(name), &[]);
+    let (direct, proxied) = (bootstrap("direct"), bootstrap("behind"));
+    let flags = [format!("--endpoints={}", proxied.urls().join(",")), "--advertise-client-url=".to_owned()];
+    let proxy = Proxy::start(&oxetcd_binary(), "grpc-proxy", &[&flags[0], &flags[1]], "started gRPC proxy");
+    let expected = run_all(&dir, &direct.urls().join(","));
+    let actual = run_all(&dir, proxy.address());
+    for ((line, expected), actual) in LINES.iter().zip(&expected).zip(&actual) {
+        assert_eq!(actual, expected, "{}", line.0);
     }
     // A member's database snapshot stream also passes through the proxy.
-    let image = folder.join("image.db").display().to_string();
-    let save = [format!("--endpoints={}", proxy.address()), "snapshot".to_owned(), "save".to_owned(), image.clone()];
-    let saved = ask(&our_etcdctl(), folder.path(), &[], &save, b"");
+    let snapshot = dir.join("image.db").display().to_string();
+    let save = [format!("--endpoints={}", proxy.address()), "snapshot".to_owned(), "save".to_owned(), snapshot.clone()];
+    let saved = run_tool(&our_etcdctl(), dir.path(), &[], &save, b"");
     assert_eq!(saved.code, Some(0), "{saved:?}");
-    let status = ["snapshot", "status", "-w", "json", &image].map(str::to_owned);
-    let status = ask(&our_etcdutl(), folder.path(), &[], &status, b"");
+    let status = ["snapshot", "status", "-w", "json", &snapshot].map(str::to_owned);
+    let status = run_tool(&our_etcdutl(), dir.path(), &[], &status, b"");
     assert!(status.code == Some(0) && status.out.contains("\"version\":\"3.7.0\""), "{status:?}");
     let list = [format!("--endpoints={}", proxy.address()), "member".to_owned(), "list".to_owned()];
-    let list = ask(&our_etcdctl(), folder.path(), &[], &list, b"");
+    let list = run_tool(&our_etcdctl(), dir.path(), &[], &list, b"");
     assert_eq!(list.out.lines().filter(|line| line.contains(", started, m")).count(), 3, "{list:?}");
 }

@@ -1,9 +1,9 @@
 //! Tests `etcd gateway`, which forwards raw TCP to members and skips failed members until they recover. If `OXETCD_REFERENCE` is set, messages and exit codes are compared with Go etcd's.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_tests::ask;
-use oxetcd_tests::places::our_etcd;
-use oxetcd_tests::process::{Launch, Proxy, assert_said_as_go, free_ports};
+use oxetcd_tests::request;
+use oxetcd_tests::paths::oxetcd_binary;
+use oxetcd_tests::process::{Launch, Proxy, assert_output_matches_go, free_ports};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
 use std::io::{Read, Write};
@@ -11,10 +11,10 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn gateway(flags: &[&str]) -> Proxy {
-    Proxy::start(&our_etcd(), "gateway", flags, "ready to proxy client requests")
+    Proxy::start(&oxetcd_binary(), "gateway", flags, "ready to proxy client requests")
 }
 
 fn listener() -> (TcpListener, String) {
@@ -25,12 +25,12 @@ fn listener() -> (TcpListener, String) {
 
 fn connect(gateway: &Proxy) -> TcpStream {
     let stream = TcpStream::connect(gateway.address()).expect("failed to connect");
-    stream.set_read_timeout(Some(PATIENCE)).expect("failed to set the read timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("failed to set the read timeout");
     stream
 }
 
 /// Starts a fake member that writes the byte `name` to each connection and closes it.
-fn naming(listener: TcpListener, name: u8) {
+fn spawn_fake_member(listener: TcpListener, name: u8) {
     thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
             // Ignore write errors, because the client may have disconnected already.
@@ -39,110 +39,110 @@ fn naming(listener: TcpListener, name: u8) {
     });
 }
 
-fn named(gateway: &Proxy) -> Option<u8> {
-    let mut said = Vec::new();
-    connect(gateway).read_to_end(&mut said).ok()?;
-    said.first().copied()
+fn connected_member(gateway: &Proxy) -> Option<u8> {
+    let mut received = Vec::new();
+    connect(gateway).read_to_end(&mut received).ok()?;
+    received.first().copied()
 }
 
 #[tokio::test]
-async fn a_member_is_served_through_it() {
-    let folder = TempDir::new("gateway-member");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+async fn gateway_forwards_grpc_requests() {
+    let dir = TempDir::new("gateway-member");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     // The gateway ignores an endpoint's URL scheme.
     let gateway = gateway(&[&format!("--endpoints={}", server.client_url())]);
-    let wire = Wire::connect(&gateway.url()).await;
-    let put: Result<pb::PutResponse, _> = wire.unary(ask::PUT, &ask::put("a", "b")).await;
+    let client = Wire::connect(&gateway.url()).await;
+    let put: Result<pb::PutResponse, _> = client.unary(request::PUT, &request::put("a", "b")).await;
     assert_eq!(put.expect("put failed").header.expect("missing response header").revision, 2);
 }
 
 #[test]
-fn each_side_may_end_its_half_first() {
+fn half_close_is_forwarded_in_both_directions() {
     let (member, address) = listener();
     let gateway = gateway(&[&format!("--endpoints={address}")]);
     // The client half-closes first and still receives the member's response.
     let mut client = connect(&gateway);
     client.write_all(b"question").expect("write failed");
     client.shutdown(Shutdown::Write).expect("failed to half-close the socket");
-    let (mut inner, _) = member.accept().expect("failed to accept a connection");
-    let mut asked = String::new();
-    inner.read_to_string(&mut asked).expect("read failed");
-    inner.write_all(asked.to_uppercase().as_bytes()).expect("write failed");
-    drop(inner);
-    let mut answer = String::new();
-    client.read_to_string(&mut answer).expect("read failed");
-    assert_eq!(answer, "QUESTION");
+    let (mut upstream, _) = member.accept().expect("failed to accept a connection");
+    let mut request = String::new();
+    upstream.read_to_string(&mut request).expect("read failed");
+    upstream.write_all(request.to_uppercase().as_bytes()).expect("write failed");
+    drop(upstream);
+    let mut response = String::new();
+    client.read_to_string(&mut response).expect("read failed");
+    assert_eq!(response, "QUESTION");
     // The member half-closes first and still receives the client's data.
     let mut client = connect(&gateway);
-    let (mut inner, _) = member.accept().expect("failed to accept a connection");
-    inner.shutdown(Shutdown::Write).expect("failed to half-close the socket");
+    let (mut upstream, _) = member.accept().expect("failed to accept a connection");
+    upstream.shutdown(Shutdown::Write).expect("failed to half-close the socket");
     assert_eq!(client.read(&mut [0]).expect("expected EOF"), 0);
     client.write_all(b"late").expect("write failed");
     drop(client);
     let mut late = String::new();
-    inner.read_to_string(&mut late).expect("read failed");
+    upstream.read_to_string(&mut late).expect("read failed");
     assert_eq!(late, "late");
 }
 
 #[test]
-fn members_have_turns_and_one_that_fails_is_passed_over_until_it_is_back() {
+fn round_robin_skips_failed_member_until_it_recovers() {
     let (one, first) = listener();
-    let gone = format!("127.0.0.1:{}", free_ports().0);
-    naming(one, b'1');
-    let flags = [format!("--endpoints={first},{gone}"), "--retry-delay=20ms".to_owned()];
+    let down = format!("127.0.0.1:{}", free_ports().0);
+    spawn_fake_member(one, b'1');
+    let flags = [format!("--endpoints={first},{down}"), "--retry-delay=20ms".to_owned()];
     let gateway = gateway(&[&flags[0], &flags[1]]);
     for _ in 0..4 {
-        assert_eq!(named(&gateway), Some(b'1'));
+        assert_eq!(connected_member(&gateway), Some(b'1'));
     }
     assert!(gateway.wait_for_log("\"msg\":\"deactivated endpoint\""), "{}", gateway.log());
     assert!(gateway.wait_for_log("failed to activate endpoint (stay inactive for another interval)"));
     let log = gateway.log();
-    for told in [
-        format!("\"address\":\"{gone}\""),
+    for expected in [
+        format!("\"address\":\"{down}\""),
         "\"interval\":\"20ms\"".to_owned(),
-        format!("\"error\":\"dial tcp {gone}: connect: connection refused\""),
+        format!("\"error\":\"dial tcp {down}: connect: connection refused\""),
     ] {
-        assert!(log.contains(&told), "no {told} in {log}");
+        assert!(log.contains(&expected), "no {expected} in {log}");
     }
-    naming(TcpListener::bind(&gone).expect("failed to bind the socket"), b'2');
+    spawn_fake_member(TcpListener::bind(&down).expect("failed to bind the socket"), b'2');
     assert!(gateway.wait_for_log("\"msg\":\"activated\""), "{}", gateway.log());
-    let both: Vec<u8> = (0..4).filter_map(|_| named(&gateway)).collect();
+    let both: Vec<u8> = (0..4).filter_map(|_| connected_member(&gateway)).collect();
     assert!(both == b"1212" || both == b"2121", "{both:?}");
 }
 
 #[test]
-fn without_a_member_clients_are_hung_up_on() {
-    let gone = format!("127.0.0.1:{}", free_ports().0);
-    let gateway = gateway(&[&format!("--endpoints={gone}")]);
-    assert_eq!(named(&gateway), None);
-    assert_eq!(named(&gateway), None);
+fn connections_are_closed_when_no_member_is_available() {
+    let down = format!("127.0.0.1:{}", free_ports().0);
+    let gateway = gateway(&[&format!("--endpoints={down}")]);
+    assert_eq!(connected_member(&gateway), None);
+    assert_eq!(connected_member(&gateway), None);
 }
 
 #[test]
-fn connections_that_ended_leave_nothing_behind() {
+fn closed_connections_release_file_descriptors() {
     let (member, address) = listener();
     let gateway = gateway(&[&format!("--endpoints={address}")]);
-    naming(member, b'1');
-    assert_eq!(named(&gateway), Some(b'1'));
-    let folder = format!("/proc/{}/fd", gateway.pid());
-    let descriptors = || std::fs::read_dir(&folder).expect("failed to list the directory").count();
+    spawn_fake_member(member, b'1');
+    assert_eq!(connected_member(&gateway), Some(b'1'));
+    let dir = format!("/proc/{}/fd", gateway.pid());
+    let descriptors = || std::fs::read_dir(&dir).expect("failed to list the directory").count();
     let before = descriptors();
     for _ in 0..50 {
-        assert_eq!(named(&gateway), Some(b'1'));
+        assert_eq!(connected_member(&gateway), Some(b'1'));
     }
     // Poll, because the gateway may close the last connection slightly later.
-    let settled = (0..10_000).any(|_| {
-        let is_settled = descriptors() <= before;
-        if !is_settled {
+    let released = (0..10_000).any(|_| {
+        let is_released = descriptors() <= before;
+        if !is_released {
             thread::park_timeout(Duration::from_millis(5));
         }
-        is_settled
+        is_released
     });
-    assert!(settled, "{} descriptors, {before} before", descriptors());
+    assert!(released, "{} descriptors, {before} before", descriptors());
 }
 
 #[test]
-fn wrong_flags_are_refused_as_go_refuses_them() {
+fn flag_errors_match_go() {
     let (_held, address) = listener();
     let taken = format!("gateway start --listen-addr={address}");
     let lines: &[(&str, i32, &str)] = &[
@@ -165,5 +165,5 @@ fn wrong_flags_are_refused_as_go_refuses_them() {
         ),
         (&taken, 1, "bind: address already in use"),
     ];
-    assert_said_as_go(lines);
+    assert_output_matches_go(lines);
 }

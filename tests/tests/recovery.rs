@@ -1,8 +1,8 @@
 //! Tests how a data directory is handled after an interrupted start, after corruption, and when a second process opens it.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_tests::ask;
-use oxetcd_tests::places::our_etcd;
+use oxetcd_tests::request;
+use oxetcd_tests::paths::oxetcd_binary;
 use oxetcd_tests::process::{Launch, Server};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
@@ -11,28 +11,28 @@ use std::path::Path;
 use tonic::Status;
 
 async fn members(server: &Server) -> pb::MemberListResponse {
-    let wire = Wire::connect(&server.client_url()).await;
+    let client = Wire::connect(&server.client_url()).await;
     let request = pb::MemberListRequest { linearizable: true };
-    wire.unary("/etcdserverpb.Cluster/MemberList", &request).await.expect("list request failed")
+    client.unary("/etcdserverpb.Cluster/MemberList", &request).await.expect("list request failed")
 }
 
 async fn put(server: &Server, key: &str, value: &str) {
-    let wire = Wire::connect(&server.client_url()).await;
-    let done: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put(key, value)).await;
-    done.unwrap_or_else(|e| panic!("put {key}: {e}; log:\n{}", server.log()));
+    let client = Wire::connect(&server.client_url()).await;
+    let result: Result<pb::PutResponse, Status> = client.unary(request::PUT, &request::put(key, value)).await;
+    result.unwrap_or_else(|e| panic!("put {key}: {e}; log:\n{}", server.log()));
 }
 
 /// If the first start fails before the WAL exists (full disk, kill), the next start must bootstrap from scratch.
 #[tokio::test]
-async fn a_first_start_that_was_interrupted_founds_nothing() {
-    let folder = TempDir::new("interrupted");
-    let mut launch = Launch::new(&our_etcd(), &folder.join("whole"));
+async fn interrupted_first_start_bootstraps_again() {
+    let dir = TempDir::new("interrupted");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("whole"));
     let server = launch.start();
-    let whole = members(&server).await;
-    assert!(!whole.members[0].peer_ur_ls.is_empty());
+    let expected = members(&server).await;
+    assert!(!expected.members[0].peer_ur_ls.is_empty());
     server.stop();
     for parts in ["member", "member/snap", "member/wal", "member/snap/db"] {
-        launch.data_dir = folder.join(&parts.replace('/', "-"));
+        launch.data_dir = dir.join(&parts.replace('/', "-"));
         match parts.strip_suffix("/db") {
             Some(dir) => {
                 fs::create_dir_all(launch.data_dir.join(dir)).expect("failed to create the directory");
@@ -40,29 +40,29 @@ async fn a_first_start_that_was_interrupted_founds_nothing() {
             }
             None => fs::create_dir_all(launch.data_dir.join(parts)).expect("failed to create the directory"),
         }
-        let server = launch.try_start().unwrap_or_else(|refusal| panic!("{parts}: {refusal}"));
+        let server = launch.try_start().unwrap_or_else(|failure| panic!("{parts}: {failure}"));
         let list = members(&server).await;
-        assert_eq!(list.members, whole.members, "{parts}");
+        assert_eq!(list.members, expected.members, "{parts}");
         let id = |list: &pb::MemberListResponse| list.header.as_ref().map(|h| (h.cluster_id, h.member_id));
-        assert_eq!(id(&list), id(&whole), "{parts}");
+        assert_eq!(id(&list), id(&expected), "{parts}");
         server.stop();
     }
 }
 
 #[tokio::test]
-async fn a_second_process_touches_nothing_of_the_first() {
-    let folder = TempDir::new("second");
-    let data = folder.join("data");
-    let server = Launch::new(&our_etcd(), &data).start();
+async fn second_process_does_not_modify_locked_data_dir() {
+    let dir = TempDir::new("second");
+    let data = dir.join("data");
+    let server = Launch::new(&oxetcd_binary(), &data).start();
     put(&server, "k", "v").await;
-    let work =
+    let temp_files =
         [data.join("member/snap/db.tmp.defrag"), data.join("member/snap/tmp.0.snap"), data.join("member/wal/7.tmp")];
-    for path in &work {
+    for path in &temp_files {
         fs::write(path, "in progress").expect("failed to write the file");
     }
-    let refusal = Launch::new(&our_etcd(), &data).try_start().expect_err("a second process should fail to lock the data directory");
-    assert!(refusal.log.contains("lock"), "{refusal}");
-    for path in &work {
+    let failure = Launch::new(&oxetcd_binary(), &data).try_start().expect_err("a second process should fail to lock the data directory");
+    assert!(failure.log.contains("lock"), "{failure}");
+    for path in &temp_files {
         assert!(path.exists(), "{} is gone", path.display());
     }
     put(&server, "k", "w").await;
@@ -77,11 +77,11 @@ fn segment(data: &Path) -> std::path::PathBuf {
 
 /// A CRC error in a record that contains a zeroed sector resembles a torn write. Truncating the WAL there would lose the acknowledged entries that follow it.
 #[tokio::test]
-async fn damage_inside_the_last_segment_is_no_torn_write() {
-    let folder = TempDir::new("inside");
-    let data = folder.join("data");
+async fn wal_corruption_is_not_mistaken_for_torn_write() {
+    let dir = TempDir::new("inside");
+    let data = dir.join("data");
     // The entries must be in the WAL only, so the backend is not flushed early.
-    let mut launch = Launch::new(&our_etcd(), &data).with_flags(&["--backend-batch-interval=1h"]);
+    let mut launch = Launch::new(&oxetcd_binary(), &data).with_flags(&["--backend-batch-interval=1h"]);
     let server = launch.start();
     put(&server, "zeros", &"\0".repeat(3000)).await;
     for n in 0..20 {
@@ -93,24 +93,24 @@ async fn damage_inside_the_last_segment_is_no_torn_write() {
     let key = bytes.windows(5).position(|w| w == b"zeros").expect("the key is missing from the WAL");
     bytes[key + 1500] ^= 1;
     fs::write(&path, &bytes).expect("failed to write the file");
-    let refusal = launch.try_start().expect_err("starting with a corrupted WAL should fail");
+    let failure = launch.try_start().expect_err("starting with a corrupted WAL should fail");
     for word in [".wal", "damaged at offset", "not a torn write", "Restore"] {
-        assert!(refusal.log.contains(word), "no {word:?} in {refusal}");
+        assert!(failure.log.contains(word), "no {word:?} in {failure}");
     }
     assert_eq!(fs::read(&path).expect("failed to read the file"), bytes, "the failed start modified the WAL");
     bytes[key + 1500] ^= 1;
     fs::write(&path, &bytes).expect("failed to write the file");
     let server = launch.start();
-    let wire = Wire::connect(&server.client_url()).await;
-    let all: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("range request failed");
+    let client = Wire::connect(&server.client_url()).await;
+    let all: pb::RangeResponse = client.unary(request::RANGE, &request::all_keys()).await.expect("range request failed");
     assert_eq!(all.count, 21);
 }
 
 #[tokio::test]
-async fn a_refused_start_leaves_the_page_store_as_it_was() {
-    let folder = TempDir::new("refused");
-    let data = folder.join("data");
-    let mut launch = Launch::new(&our_etcd(), &data).with_flags(&["--snapshot-count=10"]);
+async fn failed_start_leaves_backend_unchanged() {
+    let dir = TempDir::new("refused");
+    let data = dir.join("data");
+    let mut launch = Launch::new(&oxetcd_binary(), &data).with_flags(&["--snapshot-count=10"]);
     let server = launch.start();
     let value = "v".repeat(1000);
     for round in 0.. {
@@ -133,9 +133,9 @@ async fn a_refused_start_leaves_the_page_store_as_it_was() {
     bytes[newest + 16 + 20] ^= 0xff;
     bytes.truncate(bytes.len() - bytes.len() % 4096);
     fs::write(&db, &bytes).expect("failed to write the file");
-    let log = fs::OpenOptions::new().write(true).open(segment(&data)).expect("failed to open the file");
-    log.set_len(5000).expect("failed to truncate the file");
-    let refusal = launch.try_start().expect_err("starting with a WAL that lacks applied entries should fail");
-    assert!(refusal.log.contains("is ahead of the WAL"), "{refusal}");
+    let wal = fs::OpenOptions::new().write(true).open(segment(&data)).expect("failed to open the file");
+    wal.set_len(5000).expect("failed to truncate the file");
+    let failure = launch.try_start().expect_err("starting with a WAL that lacks applied entries should fail");
+    assert!(failure.log.contains("is ahead of the WAL"), "{failure}");
     assert!(fs::read(&db).expect("failed to read the file") == bytes, "the failed start modified the backend");
 }

@@ -2,9 +2,9 @@
 
 mod tools;
 
-use oxetcd_tests::cluster::PATIENCE;
+use oxetcd_tests::cluster::CLUSTER_TIMEOUT;
 use oxetcd_tests::net::{self, Net};
-use oxetcd_tests::places::{our_etcd, read_source, source};
+use oxetcd_tests::paths::{oxetcd_binary, read_source, source};
 use oxetcd_tests::process::{Launch, Server, run, text};
 use oxetcd_tests::temp::TempDir;
 use std::collections::BTreeMap;
@@ -13,36 +13,36 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::JoinHandle;
 use std::time::Instant;
-use tools::{Said, insist, our_etcdctl};
+use tools::{ToolOutput, retry_on_election, our_etcdctl};
 
-const PAPER: &str = "docs/operations/runbooks.md";
+const DOCUMENT: &str = "docs/operations/runbooks.md";
 const ADDRESSES: [&str; 3] = ["10.0.0.11", "10.0.0.12", "10.0.0.13"];
 /// A key and value that must survive every runbook.
 const KEPT: (&str, &str) = ("/registry/kept", "this");
 /// Paths in the runbooks that are mapped into each simulated machine's own directory.
-const OWN: [&str; 3] = ["/var/lib/etcd", "/etc/", "/usr/local/bin/"];
+const MACHINE_PATHS: [&str; 3] = ["/var/lib/etcd", "/etc/", "/usr/local/bin/"];
 
 /// Returns the code block of the document that starts with `prefix`.
-fn block(begins: &str) -> String {
-    let paper = read_source(PAPER);
-    let at = paper.find(&format!("```\n{begins}")).unwrap_or_else(|| panic!("no block begins with {begins}"));
-    paper[at + 4..].split("```").next().expect("split yields at least one item").to_owned()
+fn block(prefix: &str) -> String {
+    let doc = read_source(DOCUMENT);
+    let at = doc.find(&format!("```\n{prefix}")).unwrap_or_else(|| panic!("no block begins with {prefix}"));
+    doc[at + 4..].split("```").next().expect("split yields at least one item").to_owned()
 }
 
 /// Returns the machine index and command of each line in a section's code blocks.
-fn lines(chapter: &str) -> Vec<(usize, String)> {
-    let paper = read_source(PAPER);
-    let (_, after) = paper.split_once(&format!("\n## {chapter}\n")).unwrap_or_else(|| panic!("no chapter {chapter}"));
+fn lines(heading: &str) -> Vec<(usize, String)> {
+    let doc = read_source(DOCUMENT);
+    let (_, after) = doc.split_once(&format!("\n## {heading}\n")).unwrap_or_else(|| panic!("no chapter {heading}"));
     let section = after.split("\n## ").next().expect("split yields at least one item");
     // Every second part is the inside of a fenced code block.
-    let typed = section.split("```\n").skip(1).step_by(2).flat_map(str::lines).map(|line| {
+    let commands = section.split("```\n").skip(1).step_by(2).flat_map(str::lines).map(|line| {
         let (machine, command) = line.split_once("$ ").unwrap_or_else(|| panic!("{line}: missing machine prompt"));
         let n: usize = machine.trim_start_matches('m').parse().unwrap_or_else(|_| panic!("{line}: invalid machine name"));
         (n - 1, command.to_owned())
     });
-    let typed: Vec<_> = typed.collect();
-    assert!(!typed.is_empty(), "{chapter} has no commands");
-    typed
+    let commands: Vec<_> = commands.collect();
+    assert!(!commands.is_empty(), "{heading} has no commands");
+    commands
 }
 
 /// Writes an executable shell script, used as a stand-in for an installed program.
@@ -53,8 +53,8 @@ fn script(path: &Path, body: &str) {
 }
 
 /// Simulated machines with the binaries, configuration and systemd unit that the runbooks assume.
-struct Stage {
-    folder: TempDir,
+struct RunbookEnv {
+    dir: TempDir,
     secure: bool,
     running: Vec<Option<Server>>,
     /// Servers that were started with `systemctl start --no-block` and may not be ready yet.
@@ -62,37 +62,37 @@ struct Stage {
     members: usize,
 }
 
-impl Stage {
+impl RunbookEnv {
     /// Starts a cluster of `members` members and writes test data. Without TLS, also saves a backup.
-    fn set(members: usize, secure: bool, settings: &str) -> Stage {
-        let folder = TempDir::for_cluster("runbook");
+    fn new(members: usize, secure: bool, settings: &str) -> RunbookEnv {
+        let dir = TempDir::for_cluster("runbook");
         let none = || (0..members).map(|_| None).collect();
-        let mut stage =
-            Stage { folder, secure, running: none(), starting: (0..members).map(|_| None).collect(), members };
-        stage.install(settings);
+        let mut env =
+            RunbookEnv { dir, secure, running: none(), starting: (0..members).map(|_| None).collect(), members };
+        env.install(settings);
         if secure {
             let hosts = ADDRESSES.join(",");
-            stage.insist(0, &format!("tls-setup --out /backup/pki {hosts}"));
+            env.shell_ok(0, &format!("tls-setup --out /backup/pki {hosts}"));
             for n in 0..members {
-                stage.insist(n, "cp /backup/pki/ca.crt /backup/pki/server.* /backup/pki/peer.* /etc/etcd/");
+                env.shell_ok(n, "cp /backup/pki/ca.crt /backup/pki/server.* /backup/pki/peer.* /etc/etcd/");
             }
         }
         for n in 0..members {
-            stage.systemctl(n, if n + 1 < members { "start --no-block etcd" } else { "start etcd" });
+            env.systemctl(n, if n + 1 < members { "start --no-block etcd" } else { "start etcd" });
         }
-        stage.etcdctl(&format!("put {} {}", KEPT.0, KEPT.1));
+        env.etcdctl(&format!("put {} {}", KEPT.0, KEPT.1));
         if !secure {
-            stage.insist(0, "etcdctl --endpoints=http://10.0.0.11:2379 snapshot save /backup/etcd.db");
+            env.shell_ok(0, "etcdctl --endpoints=http://10.0.0.11:2379 snapshot save /backup/etcd.db");
         }
-        stage.etcdctl("put /registry/later that");
-        stage
+        env.etcdctl("put /registry/later that");
+        env
     }
 
     /// Installs the binaries and configuration on each simulated machine.
     fn install(&self, settings: &str) {
-        let shared = self.folder.path();
+        let shared = self.dir.path();
         std::fs::create_dir_all(shared.join("backup")).expect("failed to create the directory");
-        let etcd = our_etcd();
+        let etcd = oxetcd_binary();
         // Simulate a newer release with a different wrapper script for the same binary.
         script(&shared.join("backup/etcd"), &format!("# newer\nexec {} \"$@\"", etcd.display()));
         script(
@@ -103,17 +103,17 @@ impl Stage {
         script(&shared.join("bin/chown"), "[ \"$1 $2\" = '-R etcd:etcd' ] && [ -d \"$3\" ]");
         let common = block("ETCD_NAME=m1");
         for (n, address) in ADDRESSES.iter().enumerate().take(self.members) {
-            let own = |line: &str| match line.starts_with("ETCD_INITIAL_CLUSTER=") {
+            let for_member = |line: &str| match line.starts_with("ETCD_INITIAL_CLUSTER=") {
                 true if self.members == 1 => line.split(',').next().expect("split yields at least one item").to_owned(),
                 true => line.to_owned(),
                 false => line.replace("m1", &format!("m{}", n + 1)).replace(ADDRESSES[0], address),
             };
-            let mut file = common.lines().map(own).collect::<Vec<_>>().join("\n") + "\n" + settings;
+            let mut file = common.lines().map(for_member).collect::<Vec<_>>().join("\n") + "\n" + settings;
             if self.secure {
                 file = file.replace("http:", "https:") + &secure_settings();
             }
-            for folder in ["etc/default", "etc/etcd", "var/lib/etcd"] {
-                std::fs::create_dir_all(self.machine(n).join(folder)).expect("failed to create the directory");
+            for dir in ["etc/default", "etc/etcd", "var/lib/etcd"] {
+                std::fs::create_dir_all(self.machine(n).join(dir)).expect("failed to create the directory");
             }
             std::fs::write(self.machine(n).join("etc/default/etcd"), file).expect("failed to write the file");
             script(&self.machine(n).join("usr/local/bin/etcd"), &format!("exec {} \"$@\"", etcd.display()));
@@ -121,29 +121,29 @@ impl Stage {
     }
 
     fn machine(&self, n: usize) -> PathBuf {
-        self.folder.join(&format!("m{}", n + 1))
+        self.dir.join(&format!("m{}", n + 1))
     }
 
     /// Rewrites the absolute paths in `line` to those of simulated machine `n`.
-    fn local(&self, n: usize, line: &str) -> String {
-        let mut line = line.replace("/backup", &self.folder.join("backup").display().to_string());
-        for path in OWN {
+    fn map_paths(&self, n: usize, line: &str) -> String {
+        let mut line = line.replace("/backup", &self.dir.join("backup").display().to_string());
+        for path in MACHINE_PATHS {
             line = line.replace(path, &format!("{}{path}", self.machine(n).display()));
         }
         line
     }
 
     /// Runs a shell command as root on simulated machine `n`.
-    fn shell(&self, n: usize, line: &str) -> Said {
+    fn shell(&self, n: usize, line: &str) -> ToolOutput {
         let tools = our_etcdctl().parent().expect("the path has no parent").to_owned();
         let system = std::env::var("PATH").expect("PATH is not set");
-        let bin = [self.machine(n).join("usr/local/bin"), self.folder.join("bin"), tools];
-        let path = bin.map(|folder| folder.display().to_string()).join(":") + ":" + &system;
+        let bin = [self.machine(n).join("usr/local/bin"), self.dir.join("bin"), tools];
+        let path = bin.map(|dir| dir.display().to_string()).join(":") + ":" + &system;
         let mut command = Command::new("env");
         command.current_dir(self.machine(n)).args([format!("PATH={path}"), self.endpoints()]);
-        command.args(["bash", "-e", "-o", "pipefail", "-c", &self.local(n, line)]);
+        command.args(["bash", "-e", "-o", "pipefail", "-c", &self.map_paths(n, line)]);
         let output = run(&mut command);
-        Said { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
+        ToolOutput { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
     }
 
     /// Returns the document's `ETCDCTL_ENDPOINTS` assignment, limited to the members in use.
@@ -156,15 +156,15 @@ impl Stage {
     }
 
     /// Runs a shell command, retrying transient errors. Asserts success and returns its stdout.
-    fn insist(&self, n: usize, line: &str) -> String {
-        let end = Instant::now() + PATIENCE;
+    fn shell_ok(&self, n: usize, line: &str) -> String {
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
         loop {
-            let said = insist(|| self.shell(n, line));
+            let output = retry_on_election(|| self.shell(n, line));
             // Membership changes are rejected until the peers have been connected for 5 s.
-            let early = said.err.contains("unhealthy cluster") || said.err.contains("unhealthy:");
-            if !early || Instant::now() > end {
-                assert_eq!(said.code, Some(0), "m{}$ {line}\n{said:?}\n{}", n + 1, self.logs());
-                return said.out;
+            let retry = output.err.contains("unhealthy cluster") || output.err.contains("unhealthy:");
+            if !retry || Instant::now() > deadline {
+                assert_eq!(output.code, Some(0), "m{}$ {line}\n{output:?}\n{}", n + 1, self.logs());
+                return output.out;
             }
         }
     }
@@ -172,7 +172,7 @@ impl Stage {
     /// Runs etcdctl with all members as endpoints, asserts success and returns its stdout.
     fn etcdctl(&self, line: &str) -> String {
         let pki = "--cacert /backup/pki/ca.crt --cert /backup/pki/client.crt --key /backup/pki/client.key ";
-        self.insist(0, &format!("etcdctl {}{line}", if self.secure { pki } else { "" }))
+        self.shell_ok(0, &format!("etcdctl {}{line}", if self.secure { pki } else { "" }))
     }
 
     /// Simulates `systemctl start` and `systemctl stop` for the etcd unit on machine `n`.
@@ -182,27 +182,27 @@ impl Stage {
                 self.server(n).stop();
             }
             "start etcd" => {
-                let server = self.starts(n).join();
+                let server = self.spawn_server(n).join();
                 self.running[n] = Some(server.unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
                 for (n, start) in self.starting.iter_mut().enumerate() {
                     let server = start.take().map(|start| start.join().expect("the thread panicked"));
                     self.running[n] = self.running[n].take().or(server);
                 }
             }
-            "start --no-block etcd" => self.starting[n] = Some(self.starts(n)),
+            "start --no-block etcd" => self.starting[n] = Some(self.spawn_server(n)),
             other => panic!("systemctl {other}"),
         }
     }
 
-    fn starts(&self, n: usize) -> JoinHandle<Server> {
+    fn spawn_server(&self, n: usize) -> JoinHandle<Server> {
         let machine = self.machine(n);
         let mut launch = Launch::bare(&machine.join("usr/local/bin/etcd"), ADDRESSES[n]);
         let data = machine.join("var/lib/etcd/default").display().to_string();
         launch.env = BTreeMap::from([("ETCD_DATA_DIR".to_owned(), data)]);
         let file = std::fs::read_to_string(machine.join("etc/default/etcd")).expect("failed to read the file");
         let settings = file.lines().filter_map(|line| line.split_once('='));
-        launch.env.extend(settings.map(|(name, value)| (name.to_owned(), self.local(n, value))));
-        std::thread::spawn(move || launch.try_start().unwrap_or_else(|refusal| panic!("{refusal}")))
+        launch.env.extend(settings.map(|(name, value)| (name.to_owned(), self.map_paths(n, value))));
+        std::thread::spawn(move || launch.try_start().unwrap_or_else(|failure| panic!("{failure}")))
     }
 
     fn server(&mut self, n: usize) -> Server {
@@ -213,23 +213,23 @@ impl Stage {
         self.running.iter().flatten().map(Server::log).collect::<Vec<_>>().join("\n")
     }
 
-    fn play(&mut self, chapter: &str) {
-        for (n, line) in lines(chapter) {
+    fn run_section(&mut self, heading: &str) {
+        for (n, line) in lines(heading) {
             match line.strip_prefix("systemctl ") {
                 Some(verb) => self.systemctl(n, verb),
-                None => drop(self.insist(n, &line)),
+                None => drop(self.shell_ok(n, &line)),
             }
         }
     }
 
     /// Asserts that exactly `running` members are running and that each returns `value` for `key`.
     fn check(&self, running: usize, flags: &str, key: &str, value: Option<&str>) {
-        let seats: Vec<usize> = (0..self.members).filter(|n| self.running[*n].is_some()).collect();
-        assert_eq!(seats.len(), running);
+        let indexes: Vec<usize> = (0..self.members).filter(|n| self.running[*n].is_some()).collect();
+        assert_eq!(indexes.len(), running);
         let scheme = if self.secure { "https" } else { "http" };
-        for n in seats {
+        for n in indexes {
             let endpoint = format!("--endpoints={scheme}://{}:2379", ADDRESSES[n]);
-            let found = self.insist(n, &format!("etcdctl {flags} {endpoint} get {key} --print-value-only"));
+            let found = self.shell_ok(n, &format!("etcdctl {flags} {endpoint} get {key} --print-value-only"));
             assert_eq!(found.trim_end(), value.unwrap_or_default(), "{key} at m{}", n + 1);
         }
     }
@@ -239,7 +239,7 @@ impl Stage {
         self.check(running, "", KEPT.0, Some(KEPT.1));
         self.check(running, "", "/registry/later", None);
         // The revision must be bumped past any that watchers of the old cluster have seen.
-        let status = self.insist(0, "etcdctl --endpoints=http://10.0.0.11:2379 endpoint status -w json");
+        let status = self.shell_ok(0, "etcdctl --endpoints=http://10.0.0.11:2379 endpoint status -w json");
         let revision = status.split("\"revision\":").nth(1).and_then(|rest| rest.split([',', '}']).next());
         assert!(revision.and_then(|n| n.parse::<u64>().ok()).is_some_and(|n| n >= 1_000_000_000), "{status}");
     }
@@ -257,143 +257,143 @@ fn secure_settings() -> String {
 
 /// Runs `work` in a network namespace with the runbooks' IP addresses, or skips it if that is unavailable.
 fn on_machines(work: impl FnOnce() + Send) {
-    let Some(net) = Net::of_addresses(&ADDRESSES) else { return };
+    let Some(net) = Net::with_addresses(&ADDRESSES) else { return };
     net::run(Some(&net), async { work() });
 }
 
 #[test]
-fn a_backup_holds_what_was_there() {
+fn backup_runbook_saves_snapshot() {
     on_machines(|| {
-        let mut stage = Stage::set(3, false, "");
-        std::fs::remove_file(stage.folder.join("backup/etcd.db")).expect("failed to remove the file");
-        stage.play("Back up");
-        stage.check(3, "", KEPT.0, Some(KEPT.1));
-        assert!(stage.folder.join("backup/etcd.db").is_file());
+        let mut env = RunbookEnv::new(3, false, "");
+        std::fs::remove_file(env.dir.join("backup/etcd.db")).expect("failed to remove the file");
+        env.run_section("Back up");
+        env.check(3, "", KEPT.0, Some(KEPT.1));
+        assert!(env.dir.join("backup/etcd.db").is_file());
     });
 }
 
 #[test]
 fn one_member_is_restored() {
     on_machines(|| {
-        let mut stage = Stage::set(1, false, "");
-        stage.play("Restore a cluster of one member");
-        stage.check_restored(1);
+        let mut env = RunbookEnv::new(1, false, "");
+        env.run_section("Restore a cluster of one member");
+        env.check_restored(1);
     });
 }
 
 #[test]
 fn three_members_are_restored() {
     on_machines(|| {
-        let mut stage = Stage::set(3, false, "");
-        stage.play("Restore a cluster of three members");
-        stage.check_restored(3);
+        let mut env = RunbookEnv::new(3, false, "");
+        env.run_section("Restore a cluster of three members");
+        env.check_restored(3);
     });
 }
 
 #[test]
-fn a_lost_quorum_comes_back() {
+fn quorum_is_restored_by_restarting_a_member() {
     on_machines(|| {
-        let mut stage = Stage::set(3, false, "");
-        stage.server(1).kill();
-        stage.server(2).kill();
+        let mut env = RunbookEnv::new(3, false, "");
+        env.server(1).kill();
+        env.server(2).kill();
         // Leave the third member down and exclude it from the endpoints.
-        stage.members = 2;
-        stage.play("Lost quorum");
-        stage.check(2, "", "/registry/later", Some("that"));
+        env.members = 2;
+        env.run_section("Lost quorum");
+        env.check(2, "", "/registry/later", Some("that"));
     });
 }
 
 #[test]
-fn a_quorum_that_is_lost_for_good_is_made_anew() {
+fn cluster_is_rebuilt_after_permanent_quorum_loss() {
     on_machines(|| {
-        let mut stage = Stage::set(3, false, "");
-        stage.check(3, "", "/registry/later", Some("that"));
-        stage.server(1).kill();
-        stage.server(2).kill();
-        stage.play("Lost quorum for good");
-        stage.check(2, "", KEPT.0, Some(KEPT.1));
-        stage.check(2, "", "/registry/later", Some("that"));
+        let mut env = RunbookEnv::new(3, false, "");
+        env.check(3, "", "/registry/later", Some("that"));
+        env.server(1).kill();
+        env.server(2).kill();
+        env.run_section("Lost quorum for good");
+        env.check(2, "", KEPT.0, Some(KEPT.1));
+        env.check(2, "", "/registry/later", Some("that"));
     });
 }
 
 #[test]
 fn a_member_is_replaced() {
     on_machines(|| {
-        let mut stage = Stage::set(3, false, "");
-        stage.server(2).kill();
-        stage.play("Replace a member");
-        stage.check(3, "", "/registry/later", Some("that"));
-        assert_eq!(stage.etcdctl("member list").matches("started").count(), 3);
+        let mut env = RunbookEnv::new(3, false, "");
+        env.server(2).kill();
+        env.run_section("Replace a member");
+        env.check(3, "", "/registry/later", Some("that"));
+        assert_eq!(env.etcdctl("member list").matches("started").count(), 3);
     });
 }
 
 #[test]
-fn a_full_quota_is_emptied() {
+fn cluster_recovers_from_exceeded_quota() {
     on_machines(|| {
-        let mut stage = Stage::set(3, false, "ETCD_QUOTA_BACKEND_BYTES=2000000\n");
-        let filled =
-            |stage: &Stage| stage.shell(0, "head -c 100000 /dev/zero | tr '\\0' v | etcdctl put /junk/$RANDOM");
-        let end = Instant::now() + PATIENCE;
+        let mut env = RunbookEnv::new(3, false, "ETCD_QUOTA_BACKEND_BYTES=2000000\n");
+        let fill =
+            |env: &RunbookEnv| env.shell(0, "head -c 100000 /dev/zero | tr '\\0' v | etcdctl put /junk/$RANDOM");
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
         loop {
-            let said = filled(&stage);
-            if said.err.contains("database space exceeded") {
+            let output = fill(&env);
+            if output.err.contains("database space exceeded") {
                 break;
             }
-            assert!(Instant::now() < end, "{said:?}");
+            assert!(Instant::now() < deadline, "{output:?}");
         }
-        stage.play("The quota is full");
-        stage.check(3, "", KEPT.0, Some(KEPT.1));
-        stage.check(3, "", "/probe", Some("ok"));
-        assert_eq!(stage.etcdctl("alarm list"), "");
+        env.run_section("The quota is full");
+        env.check(3, "", KEPT.0, Some(KEPT.1));
+        env.check(3, "", "/probe", Some("ok"));
+        assert_eq!(env.etcdctl("alarm list"), "");
     });
 }
 
 #[test]
 fn certificates_are_renewed() {
     on_machines(|| {
-        let mut stage = Stage::set(3, true, "");
-        let before = std::fs::read(stage.folder.join("backup/pki/server.crt")).expect("failed to read the file");
-        stage.play("Renew certificates");
-        assert_ne!(std::fs::read(stage.folder.join("backup/pki/server.crt")).expect("failed to read the file"), before);
+        let mut env = RunbookEnv::new(3, true, "");
+        let before = std::fs::read(env.dir.join("backup/pki/server.crt")).expect("failed to read the file");
+        env.run_section("Renew certificates");
+        assert_ne!(std::fs::read(env.dir.join("backup/pki/server.crt")).expect("failed to read the file"), before);
         let flags = "--cacert /backup/pki/ca.crt --cert /backup/pki/client.crt --key /backup/pki/client.key";
-        stage.check(3, flags, KEPT.0, Some(KEPT.1));
+        env.check(3, flags, KEPT.0, Some(KEPT.1));
     });
 }
 
 #[test]
-fn an_authority_takes_over_from_another() {
+fn ca_is_rotated() {
     on_machines(|| {
-        let mut stage = Stage::set(3, true, "");
-        stage.play("Change the authority");
+        let mut env = RunbookEnv::new(3, true, "");
+        env.run_section("Change the authority");
         let new = "--cacert /backup/new/ca.crt --cert /backup/new/client.crt --key /backup/new/client.key";
-        stage.check(3, new, KEPT.0, Some(KEPT.1));
+        env.check(3, new, KEPT.0, Some(KEPT.1));
         // A client certificate from the old CA is now rejected.
         let old = "etcdctl --cacert /backup/new/ca.crt --cert /backup/pki/client.crt --key /backup/pki/client.key";
-        let said = stage.shell(0, &format!("{old} --command-timeout=5s get {}", KEPT.0));
-        assert_ne!(said.code, Some(0), "{said:?}");
+        let output = env.shell(0, &format!("{old} --command-timeout=5s get {}", KEPT.0));
+        assert_ne!(output.code, Some(0), "{output:?}");
     });
 }
 
 #[test]
-fn programs_are_exchanged() {
+fn binaries_are_upgraded() {
     on_machines(|| {
-        let mut stage = Stage::set(3, false, "");
-        stage.play("Upgrade and downgrade");
-        stage.check(3, "", "/registry/later", Some("that"));
+        let mut env = RunbookEnv::new(3, false, "");
+        env.run_section("Upgrade and downgrade");
+        env.check(3, "", "/registry/later", Some("that"));
         for n in 0..3 {
-            let program = std::fs::read(stage.machine(n).join("usr/local/bin/etcd")).expect("failed to read the file");
-            assert_eq!(program, std::fs::read(stage.folder.join("backup/etcd")).expect("failed to read the file"));
+            let program = std::fs::read(env.machine(n).join("usr/local/bin/etcd")).expect("failed to read the file");
+            assert_eq!(program, std::fs::read(env.dir.join("backup/etcd")).expect("failed to read the file"));
         }
     });
 }
 
 #[test]
-fn every_chapter_is_played() {
-    let paper = read_source(PAPER);
+fn every_runbook_has_a_test() {
+    let doc = read_source(DOCUMENT);
     let tests = read_source("tests/tests/runbooks.rs");
-    let chapters: Vec<&str> = paper.split("\n## ").skip(1).filter_map(|chapter| chapter.lines().next()).collect();
-    assert!(chapters.len() > 9, "{chapters:?}");
-    for chapter in chapters {
-        assert!(tests.contains(&format!("(\"{chapter}\")")), "runbook {chapter} has no test");
+    let headings: Vec<&str> = doc.split("\n## ").skip(1).filter_map(|heading| heading.lines().next()).collect();
+    assert!(headings.len() > 9, "{headings:?}");
+    for heading in headings {
+        assert!(tests.contains(&format!("(\"{heading}\")")), "runbook {heading} has no test");
     }
 }

@@ -5,11 +5,11 @@ use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{Tra
 use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value::Value};
 use opentelemetry_proto::tonic::trace::v1::Span;
-use oxetcd_tests::places::{Reference, our_etcd};
+use oxetcd_tests::paths::{Reference, oxetcd_binary};
 use oxetcd_tests::process::{Launch, Server};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
-use oxetcd_tests::{ask, web};
+use oxetcd_tests::{request, web};
 use prost::Message as _;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tonic::transport::server::TcpIncoming;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const SECRET: &str = "planted-secret";
 const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
 /// A W3C `traceparent` header with the sampled flag set.
@@ -25,16 +25,16 @@ const SAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 /// A W3C `traceparent` header with the sampled flag cleared.
 const NOT_SAMPLED: &str = "00-1bf7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
 /// Span batching delay, in milliseconds, that exports almost immediately.
-const AT_ONCE: &str = "20";
+const SHORT_DELAY: &str = "20";
 /// Span batching delay, in milliseconds, that defers the export until shutdown.
-const NEVER: &str = "100000000";
+const LONG_DELAY: &str = "100000000";
 
 /// An in-process OpenTelemetry collector that records exported spans.
 struct Collector {
     address: String,
     exports: mpsc::UnboundedReceiver<ExportTraceServiceRequest>,
     /// The server spans received so far.
-    spans: Vec<Seen>,
+    spans: Vec<SpanSummary>,
     bytes: Vec<u8>,
 }
 
@@ -53,7 +53,7 @@ impl TraceService for Service {
 
 /// The parts of an RPC span that are compared. Span events are omitted, because Go etcd's describe its internals.
 #[derive(Clone, Debug, PartialEq)]
-struct Seen {
+struct SpanSummary {
     name: String,
     kind: i32,
     resource: BTreeMap<String, String>,
@@ -65,27 +65,27 @@ struct Seen {
     status: i32,
 }
 
-fn attributes(of: &[KeyValue]) -> BTreeMap<String, String> {
+fn attributes(pairs: &[KeyValue]) -> BTreeMap<String, String> {
     let text = |value: &Option<Value>| match value {
         Some(Value::StringValue(text)) => text.clone(),
         Some(Value::IntValue(n)) => n.to_string(),
         other => format!("{other:?}"),
     };
-    of.iter().map(|kv| (kv.key.clone(), text(&kv.value.as_ref().and_then(|v| v.value.clone())))).collect()
+    pairs.iter().map(|kv| (kv.key.clone(), text(&kv.value.as_ref().and_then(|v| v.value.clone())))).collect()
 }
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn seen(span: &Span, resource: &BTreeMap<String, String>) -> Seen {
+fn summarize(span: &Span, resource: &BTreeMap<String, String>) -> SpanSummary {
     let mut attributes = attributes(&span.attributes);
     assert!(span.start_time_unix_nano > 0 && span.end_time_unix_nano >= span.start_time_unix_nano, "{span:?}");
     // Exclude the port, because it differs between runs.
     let port = attributes.remove("server.port").expect("the span has no server.port attribute");
     assert!(port.parse::<u16>().is_ok(), "{port}");
     let parent = hex(&span.parent_span_id);
-    Seen {
+    SpanSummary {
         name: span.name.clone(),
         kind: span.kind,
         resource: resource.clone(),
@@ -111,23 +111,23 @@ impl Collector {
     /// Returns the launch configuration of a member that exports spans to this collector.
     fn launch(&self, binary: &Path, data: &Path, delay: &str, flags: &[&str]) -> Launch {
         let address = format!("--distributed-tracing-address={}", self.address);
-        let own = ["--enable-distributed-tracing", address.as_str(), "--bcrypt-cost=4"];
-        let mut launch = Launch::new(binary, data).with_flags(&own).with_flags(flags);
+        let tracing_flags = ["--enable-distributed-tracing", address.as_str(), "--bcrypt-cost=4"];
+        let mut launch = Launch::new(binary, data).with_flags(&tracing_flags).with_flags(flags);
         // oxetcd and Go etcd both honor this standard OpenTelemetry environment variable.
         launch.env.insert("OTEL_BSP_SCHEDULE_DELAY".to_owned(), delay.to_owned());
         launch
     }
 
     /// Waits until the given number of call spans has arrived.
-    async fn calls(&mut self, count: usize) -> &[Seen] {
+    async fn calls(&mut self, count: usize) -> &[SpanSummary] {
         while self.spans.len() < count {
-            let next = tokio::time::timeout(PATIENCE, self.exports.recv()).await;
+            let next = tokio::time::timeout(TIMEOUT, self.exports.recv()).await;
             let export = next.unwrap_or_else(|_| panic!("timed out waiting for spans; received {:#?}", self.spans)).expect("the collector stopped");
             self.bytes.extend(export.encode_to_vec());
-            for of in &export.resource_spans {
-                let resource = attributes(&of.resource.as_ref().expect("the export has no resource").attributes);
-                let spans = of.scope_spans.iter().flat_map(|scope| &scope.spans);
-                self.spans.extend(spans.filter(|span| span.kind == 2).map(|span| seen(span, &resource)));
+            for item in &export.resource_spans {
+                let resource = attributes(&item.resource.as_ref().expect("the export has no resource").attributes);
+                let spans = item.scope_spans.iter().flat_map(|scope| &scope.spans);
+                self.spans.extend(spans.filter(|span| span.kind == 2).map(|span| summarize(span, &resource)));
             }
         }
         &self.spans
@@ -136,20 +136,20 @@ impl Collector {
 
 /// Returns the oxetcd binary, followed by Go etcd's if it is available.
 fn programs() -> Vec<PathBuf> {
-    let gos = Reference::find().map(|reference| reference.program("3.7", "etcd"));
-    [our_etcd()].into_iter().chain(gos).collect()
+    let go = Reference::find().map(|reference| reference.program("3.7", "etcd"));
+    [oxetcd_binary()].into_iter().chain(go).collect()
 }
 
 async fn put(server: &Server, parent: Option<&str>) {
-    let wire = Wire::connect(&server.client_url()).await;
+    let client = Wire::connect(&server.client_url()).await;
     let metadata: Vec<_> = parent.map(|parent| ("traceparent", parent)).into_iter().collect();
-    let message = ask::put("planted-key", SECRET).encode_to_vec();
-    wire.bytes(ask::PUT, message.into(), &metadata).await.expect("put failed");
+    let message = request::put("planted-key", SECRET).encode_to_vec();
+    client.bytes(request::PUT, message.into(), &metadata).await.expect("put failed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn call_spans_match_go() {
-    let folder = TempDir::new("spans-calls");
+    let dir = TempDir::new("spans-calls");
     let mut all = Vec::new();
     for (n, etcd) in programs().iter().enumerate() {
         let mut collector = Collector::start().await;
@@ -158,21 +158,21 @@ async fn call_spans_match_go() {
             "--distributed-tracing-service-name=etcd-test",
             "--distributed-tracing-instance-id=m1",
         ];
-        let server = collector.launch(etcd, &folder.join(&format!("data{n}")), AT_ONCE, &flags).start();
+        let server = collector.launch(etcd, &dir.join(&format!("data{n}")), SHORT_DELAY, &flags).start();
         put(&server, Some(SAMPLED)).await;
-        let wire = Wire::connect(&server.client_url()).await;
+        let client = Wire::connect(&server.client_url()).await;
         let compact = pb::CompactionRequest { revision: 100, ..Default::default() };
-        let compacted: Result<pb::CompactionResponse, _> = wire.unary(ask::COMPACT, &compact).await;
+        let compacted: Result<pb::CompactionResponse, _> = client.unary(request::COMPACT, &compact).await;
         compacted.expect_err("compacting a future revision should fail");
-        wire.bytes("/etcdserverpb.KV/Nothing", bytes::Bytes::new(), &[]).await.expect_err("an unknown method should fail");
+        client.bytes("/etcdserverpb.KV/Nothing", bytes::Bytes::new(), &[]).await.expect_err("an unknown method should fail");
         let user = pb::AuthUserAddRequest { name: "u".into(), password: SECRET.into(), ..Default::default() };
-        let added: Result<pb::AuthUserAddResponse, _> = wire.unary(USER_ADD, &user).await;
+        let added: Result<pb::AuthUserAddResponse, _> = client.unary(USER_ADD, &user).await;
         added.expect("failed to add the user");
         // This call exports no span, because its parent is not sampled.
         put(&server, Some(NOT_SAMPLED)).await;
-        let (_, ended) = wire.collect::<_, pb::SnapshotResponse>(ask::SNAPSHOT, &pb::SnapshotRequest {}).await;
-        ended.expect("the snapshot stream failed");
-        let known = |spans: &[Seen]| spans.iter().filter(|s| !s.name.contains("Nothing")).cloned().collect::<Vec<_>>();
+        let (_, status) = client.collect::<_, pb::SnapshotResponse>(request::SNAPSHOT, &pb::SnapshotRequest {}).await;
+        status.expect("the snapshot stream failed");
+        let known = |spans: &[SpanSummary]| spans.iter().filter(|s| !s.name.contains("Nothing")).cloned().collect::<Vec<_>>();
         let mut count = 4;
         let spans = loop {
             let spans = known(collector.calls(count).await);
@@ -182,9 +182,9 @@ async fn call_spans_match_go() {
             count += 1;
         };
         if n == 0 {
-            let told = String::from_utf8_lossy(&collector.bytes);
-            assert!(told.contains("etcdserverpb.Auth/UserAdd"));
-            assert!(!told.contains(SECRET), "{told}");
+            let exported = String::from_utf8_lossy(&collector.bytes);
+            assert!(exported.contains("etcdserverpb.Auth/UserAdd"));
+            assert!(!exported.contains(SECRET), "{exported}");
         }
         all.push(spans);
     }
@@ -202,17 +202,17 @@ async fn call_spans_match_go() {
     assert_eq!(ours[0].resource["service.name"], "etcd-test");
     assert_eq!(ours[0].resource["service.instance.id"], "m1");
     assert_eq!(ours[1].attributes["rpc.response.status_code"], "OUT_OF_RANGE");
-    for gos in &all {
-        assert_eq!(gos, ours);
+    for go in &all {
+        assert_eq!(go, ours);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rate_of_zero_collects_what_others_ask_for_and_a_stop_sends_the_rest() {
-    let folder = TempDir::new("spans-rate");
+async fn zero_sampling_rate_honors_sampled_parent_and_shutdown_flushes() {
+    let dir = TempDir::new("spans-rate");
     for (n, etcd) in programs().iter().enumerate() {
         let mut collector = Collector::start().await;
-        let server = collector.launch(etcd, &folder.join(&format!("data{n}")), NEVER, &[]).start();
+        let server = collector.launch(etcd, &dir.join(&format!("data{n}")), LONG_DELAY, &[]).start();
         put(&server, None).await;
         put(&server, Some(SAMPLED)).await;
         server.stop();
@@ -225,14 +225,14 @@ async fn a_rate_of_zero_collects_what_others_ask_for_and_a_stop_sends_the_rest()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_collector_that_is_away_keeps_nobody_waiting() {
-    let folder = TempDir::new("spans-away");
+async fn unreachable_collector_does_not_block_requests() {
+    let dir = TempDir::new("spans-away");
     let flags = ["--enable-distributed-tracing", "--distributed-tracing-address=127.0.0.1:1"];
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&flags);
-    launch.env.insert("OTEL_BSP_SCHEDULE_DELAY".to_owned(), AT_ONCE.to_owned());
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&flags);
+    launch.env.insert("OTEL_BSP_SCHEDULE_DELAY".to_owned(), SHORT_DELAY.to_owned());
     let server = launch.start();
     put(&server, Some(SAMPLED)).await;
-    assert!(server.wait_for_log("failed to export tracing spans", PATIENCE), "{}", server.log());
+    assert!(server.wait_for_log("failed to export tracing spans", TIMEOUT), "{}", server.log());
     put(&server, Some(SAMPLED)).await;
     server.stop();
 }
@@ -252,12 +252,12 @@ async fn child_spans_and_error_texts_match_go() {
         "Watch/Watch watch",
         "v3electionpb.Election/Leader range",
     ];
-    let folder = TempDir::new("spans-children");
+    let dir = TempDir::new("spans-children");
     let mut all = Vec::new();
     for (n, etcd) in programs().iter().enumerate() {
         let mut collector = Collector::start().await;
         let flags = ["--distributed-tracing-sampling-rate=1000000"];
-        let server = collector.launch(etcd, &folder.join(&format!("data{n}")), AT_ONCE, &flags).start();
+        let server = collector.launch(etcd, &dir.join(&format!("data{n}")), SHORT_DELAY, &flags).start();
         for (path, body) in [
             ("lease/grant", r#"{"ID":7,"TTL":600}"#),
             ("lease/keepalive", r#"{"ID":7}"#),
@@ -271,16 +271,16 @@ async fn child_spans_and_error_texts_match_go() {
         ] {
             web::post(&server.client_address(), &format!("/v3/{path}"), body);
         }
-        let wire = Wire::connect(&server.client_url()).await;
-        wire.collect::<_, pb::RangeStreamResponse>(ask::RANGE_STREAM, &ask::range("a", "z")).await.1.expect("range request failed");
+        let client = Wire::connect(&server.client_url()).await;
+        client.collect::<_, pb::RangeStreamResponse>(request::RANGE_STREAM, &request::range("a", "z")).await.1.expect("range request failed");
         let body = r#"{"create_request":{"key":"YQ==","range_end":"AA==","prev_kv":true}}"#;
-        web::open(&server.client_address(), "POST", "/v3/watch", &[], body).hang_up();
+        web::open(&server.client_address(), "POST", "/v3/watch", &[], body).close();
 
         let (mut spans, mut children) = (Vec::<Span>::new(), BTreeMap::new());
         while children.len() < CHILDREN.len() {
-            let next = tokio::time::timeout(PATIENCE, collector.exports.recv()).await;
+            let next = tokio::time::timeout(TIMEOUT, collector.exports.recv()).await;
             let export = next.unwrap_or_else(|_| panic!("{etcd:?}: timed out waiting for child spans; received {children:#?}")).expect("the collector stopped");
-            spans.extend(export.resource_spans.into_iter().flat_map(|of| of.scope_spans).flat_map(|of| of.spans));
+            spans.extend(export.resource_spans.into_iter().flat_map(|item| item.scope_spans).flat_map(|item| item.spans));
             for span in &spans {
                 let Some(parent) = spans.iter().find(|parent| parent.span_id == span.parent_span_id) else { continue };
                 let name = format!("{} {}", parent.name.trim_start_matches("etcdserverpb."), span.name);
@@ -300,15 +300,15 @@ async fn child_spans_and_error_texts_match_go() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_exporter_connects_through_https_proxy() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    let folder = TempDir::new("spans-proxy");
+    let dir = TempDir::new("spans-proxy");
     let mut collector = Collector::start().await;
     let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("failed to bind the socket");
     let flags = ["--distributed-tracing-address=collector.invalid:4317"];
-    let mut launch = collector.launch(&our_etcd(), &folder.join("data"), AT_ONCE, &flags);
+    let mut launch = collector.launch(&oxetcd_binary(), &dir.join("data"), SHORT_DELAY, &flags);
     launch.env.insert("HTTPS_PROXY".into(), format!("http://{}", proxy.local_addr().expect("the socket has no local address")));
     let server = launch.start();
     put(&server, Some(SAMPLED)).await;
-    let (mut client, _) = tokio::time::timeout(PATIENCE, proxy.accept()).await.expect("the exporter did not connect to the proxy").unwrap();
+    let (mut client, _) = tokio::time::timeout(TIMEOUT, proxy.accept()).await.expect("the exporter did not connect to the proxy").unwrap();
     let mut header = String::new();
     while !header.ends_with("\r\n\r\n") {
         header.push(client.read_u8().await.unwrap().into());

@@ -1,9 +1,9 @@
 //! Checks that invalid flags, environments and data directories make the server exit with the cause and a fix, never with a panic. Files left by a crash must not prevent a start.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_tests::ask;
-use oxetcd_tests::places::{Reference, our_etcd};
-use oxetcd_tests::process::{Launch, Refusal, Server, run, text};
+use oxetcd_tests::request;
+use oxetcd_tests::paths::{Reference, oxetcd_binary};
+use oxetcd_tests::process::{Launch, StartFailure, Server, run, text};
 use oxetcd_tests::temp::{TempDir, copy_dir};
 use oxetcd_tests::wire::Wire;
 use rustix::process::Signal;
@@ -14,9 +14,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// Creates a data directory with 400 keys, a multi-page backend and a `.snap` file. Without the `.snap` file, the server would rebuild a lost backend from the WAL.
-async fn used_directory(folder: &TempDir) -> PathBuf {
-    let data = folder.join("used");
-    let server = Launch::new(&our_etcd(), &data).with_flags(&["--snapshot-count=100"]).start();
+async fn populated_data_dir(dir: &TempDir) -> PathBuf {
+    let data = dir.join("used");
+    let server = Launch::new(&oxetcd_binary(), &data).with_flags(&["--snapshot-count=100"]).start();
     for _ in 0..200 {
         fill(&server, 0, 400).await;
         if !files(&data.join("member/snap"), ".snap").is_empty() {
@@ -28,26 +28,26 @@ async fn used_directory(folder: &TempDir) -> PathBuf {
 }
 
 async fn fill(server: &Server, from: usize, to: usize) {
-    let wire = Wire::connect(&server.client_url()).await;
+    let client = Wire::connect(&server.client_url()).await;
     for n in from..to {
-        let put = ask::put(&format!("key{n:05}"), &"v".repeat(300));
-        let done: Result<pb::PutResponse, _> = wire.unary(ask::PUT, &put).await;
-        done.unwrap_or_else(|e| panic!("put {n}: {e}"));
+        let put = request::put(&format!("key{n:05}"), &"v".repeat(300));
+        let result: Result<pb::PutResponse, _> = client.unary(request::PUT, &put).await;
+        result.unwrap_or_else(|e| panic!("put {n}: {e}"));
     }
 }
 
-fn refusal(launch: &Launch) -> Refusal {
+fn expect_start_failure(launch: &Launch) -> StartFailure {
     match launch.try_start() {
-        Err(refusal) => refusal,
+        Err(failure) => failure,
         Ok(server) => panic!("the server started unexpectedly; log:\n{}", server.log()),
     }
 }
 
-fn assert_says(refusal: &Refusal, what: &str, code: i32, words: &[&str]) {
-    assert!(!refusal.log.contains("panicked"), "{what}: a panic: {refusal}");
-    assert_eq!(refusal.code, Some(code), "{what}: {refusal}");
-    for word in words {
-        assert!(refusal.log.contains(word), "{what}: no {word:?} in {refusal}");
+fn assert_failure(failure: &StartFailure, case: &str, code: i32, expected: &[&str]) {
+    assert!(!failure.log.contains("panicked"), "{case}: a panic: {failure}");
+    assert_eq!(failure.code, Some(code), "{case}: {failure}");
+    for fragment in expected {
+        assert!(failure.log.contains(fragment), "{case}: no {fragment:?} in {failure}");
     }
 }
 
@@ -67,20 +67,20 @@ fn flip(path: &Path, offset: u64) {
 }
 
 /// Returns the offset of the first occurrence of `needle` in a file. Corrupting an arbitrary offset instead could hit unused record padding.
-fn offset_of(path: &Path, words: &str) -> u64 {
+fn offset_of(path: &Path, needle: &str) -> u64 {
     let bytes = fs::read(path).expect("failed to read the file");
-    let at = bytes.windows(words.len()).position(|window| window == words.as_bytes());
+    let at = bytes.windows(needle.len()).position(|window| window == needle.as_bytes());
     at.expect("the text was not found in the file") as u64
 }
 
 /// Replaces every occurrence of `needle` in a file with a string of the same length.
-fn replace(path: &Path, words: &str, others: &str) {
+fn replace(path: &Path, needle: &str, replacement: &str) {
     let mut bytes = fs::read(path).expect("failed to read the file");
-    let places = 0..=bytes.len() - words.len();
-    let found: Vec<usize> = places.filter(|at| bytes[*at..].starts_with(words.as_bytes())).collect();
-    assert!(!found.is_empty(), "no {words} in {}", path.display());
+    let offsets = 0..=bytes.len() - needle.len();
+    let found: Vec<usize> = offsets.filter(|at| bytes[*at..].starts_with(needle.as_bytes())).collect();
+    assert!(!found.is_empty(), "no {needle} in {}", path.display());
     for at in found {
-        bytes[at..at + words.len()].copy_from_slice(others.as_bytes());
+        bytes[at..at + needle.len()].copy_from_slice(replacement.as_bytes());
     }
     fs::write(path, bytes).expect("failed to write the file");
 }
@@ -102,9 +102,9 @@ fn files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
 type Damage = fn(&Path);
 
 #[tokio::test]
-async fn damaged_directories_are_refused_with_cause_and_cure() {
-    let folder = TempDir::new("damage");
-    let used = used_directory(&folder).await;
+async fn corrupted_data_dirs_fail_with_cause_and_remedy() {
+    let dir = TempDir::new("damage");
+    let used = populated_data_dir(&dir).await;
     let cases: &[(&str, Damage, &[&str])] = &[
         ("empty backend", |d| truncate(&d.join("member/snap/db"), 0), &["member/snap/db"]),
         ("backend truncated to half a page", |d| truncate(&d.join("member/snap/db"), 2000), &["member/snap/db"]),
@@ -166,30 +166,30 @@ async fn damaged_directories_are_refused_with_cause_and_cure() {
         ),
         ("an old proxy's data", |d| fs::create_dir(d.join("proxy")).expect("failed to create the directory"), &["proxy", "remove"]),
     ];
-    for (n, (what, damage, words)) in cases.iter().enumerate() {
-        let data = folder.join(&format!("case{n}"));
+    for (n, (case, damage, expected)) in cases.iter().enumerate() {
+        let data = dir.join(&format!("case{n}"));
         copy_dir(&used, &data).expect("failed to copy the directory");
         damage(&data);
-        let refusal = refusal(&Launch::new(&our_etcd(), &data));
-        assert_says(&refusal, what, 1, words);
+        let failure = expect_start_failure(&Launch::new(&oxetcd_binary(), &data));
+        assert_failure(&failure, case, 1, expected);
     }
 }
 
 #[tokio::test]
-async fn leftovers_of_crashes_are_no_obstacle() {
-    let folder = TempDir::new("leftovers");
-    let data = used_directory(&folder).await;
+async fn crash_leftovers_do_not_prevent_start() {
+    let dir = TempDir::new("leftovers");
+    let data = populated_data_dir(&dir).await;
     for name in ["snap/db.tmp.123", "snap/0000000000000009.snap.broken", "snap/tmp.77", "wal/0.tmp", "wal/1.tmp"] {
         fs::write(data.join("member").join(name), "half a file").expect("failed to write the file");
     }
     // Kill the server while the newest entries are only in the WAL, followed by its preallocated zeros.
-    let server = Launch::new(&our_etcd(), &data).with_flags(&["--backend-batch-interval=1h"]).start();
+    let server = Launch::new(&oxetcd_binary(), &data).with_flags(&["--backend-batch-interval=1h"]).start();
     fill(&server, 400, 410).await;
     server.kill();
-    let server = Launch::new(&our_etcd(), &data).start();
-    let wire = Wire::connect(&server.client_url()).await;
+    let server = Launch::new(&oxetcd_binary(), &data).start();
+    let client = Wire::connect(&server.client_url()).await;
     let all: pb::RangeResponse =
-        wire.unary(ask::RANGE, &pb::RangeRequest { count_only: true, ..ask::everything() }).await.expect("failed to get the count");
+        client.unary(request::RANGE, &pb::RangeRequest { count_only: true, ..request::all_keys() }).await.expect("failed to get the count");
     assert_eq!(all.count, 410);
     for name in ["snap/db.tmp.123", "snap/tmp.77", "wal/0.tmp"] {
         assert!(!data.join("member").join(name).exists(), "{name} is still there");
@@ -198,76 +198,76 @@ async fn leftovers_of_crashes_are_no_obstacle() {
 
 #[tokio::test]
 async fn a_directory_in_use_is_refused() {
-    let folder = TempDir::new("locked");
-    let data = folder.join("data");
-    let server = Launch::new(&our_etcd(), &data).start();
-    let refusal = refusal(&Launch::new(&our_etcd(), &data));
-    assert_says(&refusal, "locked", 1, &["lock", "another"]);
+    let dir = TempDir::new("locked");
+    let data = dir.join("data");
+    let server = Launch::new(&oxetcd_binary(), &data).start();
+    let failure = expect_start_failure(&Launch::new(&oxetcd_binary(), &data));
+    assert_failure(&failure, "locked", 1, &["lock", "another"]);
     fill(&server, 0, 1).await;
 }
 
 #[tokio::test]
 async fn a_port_in_use_is_refused_before_files_are_touched() {
-    let folder = TempDir::new("port");
-    let server = Launch::new(&our_etcd(), &folder.join("a")).start();
-    let mut second = Launch::new(&our_etcd(), &folder.join("b"));
+    let dir = TempDir::new("port");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("a")).start();
+    let mut second = Launch::new(&oxetcd_binary(), &dir.join("b"));
     second.client_port = server.launch().client_port;
-    assert_says(&refusal(&second), "port", 1, &["failed to start etcd", "bind: address already in use"]);
-    assert!(!folder.join("b").exists(), "the failed start created a data directory");
+    assert_failure(&expect_start_failure(&second), "port", 1, &["failed to start etcd", "bind: address already in use"]);
+    assert!(!dir.join("b").exists(), "the failed start created a data directory");
 }
 
 #[test]
-fn unusable_places_are_refused() {
-    let folder = TempDir::new("places");
-    let file = folder.join("file");
+fn unusable_paths_are_rejected() {
+    let dir = TempDir::new("places");
+    let file = dir.join("file");
     fs::write(&file, "x").expect("failed to write the file");
-    assert_says(&refusal(&Launch::new(&our_etcd(), &file)), "a file", 1, &["cannot access data directory", "file"]);
-    let log = Launch::new(&our_etcd(), &folder.join("d")).with_flags(&["--log-outputs=/nonexistent/x.log"]);
-    assert_says(&refusal(&log), "log file in a missing directory", 1, &["open /nonexistent/x.log: no such file or directory"]);
-    let config = Launch::new(&our_etcd(), &folder.join("d")).with_flags(&["--config-file=/nonexistent"]);
-    assert_says(&refusal(&config), "no config file", 1, &["open /nonexistent: no such file or directory"]);
+    assert_failure(&expect_start_failure(&Launch::new(&oxetcd_binary(), &file)), "a file", 1, &["cannot access data directory", "file"]);
+    let log = Launch::new(&oxetcd_binary(), &dir.join("d")).with_flags(&["--log-outputs=/nonexistent/x.log"]);
+    assert_failure(&expect_start_failure(&log), "log file in a missing directory", 1, &["open /nonexistent/x.log: no such file or directory"]);
+    let config = Launch::new(&oxetcd_binary(), &dir.join("d")).with_flags(&["--config-file=/nonexistent"]);
+    assert_failure(&expect_start_failure(&config), "no config file", 1, &["open /nonexistent: no such file or directory"]);
 }
 
 /// Runs the server in a mount namespace whose `/mnt` is a small file system made with `options`.
-fn on_tmpfs(options: &str, flags: &str) -> Option<Refusal> {
+fn on_tmpfs(options: &str, flags: &str) -> Option<StartFailure> {
     let script = format!(
         "mount -t tmpfs -o {options} none /mnt || exit 77; exec {} --data-dir=/mnt/{flags} --listen-client-urls=http://127.0.0.1:0 \
          --advertise-client-urls=http://127.0.0.1:1",
-        our_etcd().display()
+        oxetcd_binary().display()
     );
     let output = run(Command::new("unshare").args(["-m", "sh", "-c", &script]));
     let log = format!("{}{}", text(&output.stdout), text(&output.stderr));
-    let made = output.status.code() != Some(77) && !log.contains("unshare failed");
-    made.then(|| Refusal { code: output.status.code(), log })
+    let mounted = output.status.code() != Some(77) && !log.contains("unshare failed");
+    mounted.then(|| StartFailure { code: output.status.code(), log })
 }
 
 #[test]
 fn read_only_and_full_disks_are_refused() {
-    for (what, options, words) in [
+    for (case, options, expected) in [
         ("read-only", "ro", ["cannot access data directory", "Read-only file system"]),
         ("full", "size=1m", ["/mnt/data/member/wal", "No space left on device"]),
     ] {
         match on_tmpfs(options, "data") {
-            Some(refusal) => assert_says(&refusal, what, 1, &words),
-            None => oxetcd_tests::skipped!("no permission to mount a {what} file system"),
+            Some(failure) => assert_failure(&failure, case, 1, &expected),
+            None => oxetcd_tests::skipped!("no permission to mount a {case} file system"),
         }
     }
 }
 
 #[test]
 fn too_few_descriptors_are_refused() {
-    let folder = TempDir::new("descriptors");
-    let script = format!("ulimit -n 120; exec {} --data-dir={}/d", our_etcd().display(), folder.path().display());
+    let dir = TempDir::new("descriptors");
+    let script = format!("ulimit -n 120; exec {} --data-dir={}/d", oxetcd_binary().display(), dir.path().display());
     let output = run(Command::new("sh").args(["-c", &script]));
-    let refusal = Refusal { code: output.status.code(), log: text(&output.stderr) };
-    assert_says(&refusal, "ulimit", 1, &["file descriptor limit of etcd process is too low; please set higher", "120"]);
+    let failure = StartFailure { code: output.status.code(), log: text(&output.stderr) };
+    assert_failure(&failure, "ulimit", 1, &["file descriptor limit of etcd process is too low; please set higher", "120"]);
 }
 
 #[test]
-fn wrong_flags_end_with_code_2_and_wrong_settings_with_1() {
-    let folder = TempDir::new("flags");
-    let launch = || Launch::new(&our_etcd(), &folder.join("d"));
-    for (flags, code, word) in [
+fn flag_errors_exit_2_and_config_errors_exit_1() {
+    let dir = TempDir::new("flags");
+    let launch = || Launch::new(&oxetcd_binary(), &dir.join("d"));
+    for (flags, code, fragment) in [
         (vec!["--nonsense"], 2, "flag provided but not defined: -nonsense"),
         (vec!["--max-txn-ops=x"], 2, "invalid value \"x\" for flag -max-txn-ops: parse error"),
         (vec!["--log-level=loud"], 2, "unrecognized level"),
@@ -277,45 +277,45 @@ fn wrong_flags_end_with_code_2_and_wrong_settings_with_1() {
         (vec!["--auto-compaction-retention=x"], 1, "error parsing CompactionRetention"),
         (vec!["--listen-client-urls=http://192.0.2.1:1"], 1, "cannot assign requested address"),
     ] {
-        assert_says(&refusal(&launch().with_flags(&flags)), &flags.join(" "), code, &[word]);
+        assert_failure(&expect_start_failure(&launch().with_flags(&flags)), &flags.join(" "), code, &[fragment]);
     }
-    assert!(!folder.join("d").exists(), "the failed start created a data directory");
-    let version = run(Command::new(our_etcd()).arg("--version"));
+    assert!(!dir.join("d").exists(), "the failed start created a data directory");
+    let version = run(Command::new(oxetcd_binary()).arg("--version"));
     assert!(version.status.success() && text(&version.stdout).starts_with("etcd Version: 3.7.5\n"), "{version:?}");
     assert_eq!(text(&version.stdout).lines().count(), 5);
-    assert!(run(Command::new(our_etcd()).arg("--help")).status.success());
+    assert!(run(Command::new(oxetcd_binary()).arg("--help")).status.success());
 }
 
 /// Requires only one of three shutdowns to be fast, because a stalled test machine can delay the others.
 #[tokio::test]
-async fn a_stop_is_quick_and_by_the_signal_even_with_open_streams() {
-    const QUICK: Duration = Duration::from_millis(1500);
-    let mut took = Vec::new();
-    while took.len() < 3 {
-        took.push(stop_with_a_stream().await);
-        if took.iter().any(|took| *took < QUICK) {
+async fn sigterm_stops_server_quickly_despite_open_streams() {
+    const MAX_SHUTDOWN_TIME: Duration = Duration::from_millis(1500);
+    let mut elapsed = Vec::new();
+    while elapsed.len() < 3 {
+        elapsed.push(stop_with_a_stream().await);
+        if elapsed.iter().any(|elapsed| *elapsed < MAX_SHUTDOWN_TIME) {
             return;
         }
     }
-    panic!("all three shutdowns were too slow: {took:?}");
+    panic!("all three shutdowns were too slow: {elapsed:?}");
 }
 
 async fn stop_with_a_stream() -> Duration {
     use std::os::unix::process::ExitStatusExt as _;
-    let folder = TempDir::new("stop");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    let wire = Wire::connect(&server.client_url()).await;
+    let dir = TempDir::new("stop");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let client = Wire::connect(&server.client_url()).await;
     let mut stream =
-        wire.stream(ask::WATCH, prost::Message::encode_to_vec(&ask::create(ask::watch("a", ""))).into(), &[]);
+        client.stream(request::WATCH, prost::Message::encode_to_vec(&request::create(request::watch("a", ""))).into(), &[]);
     let created: Option<pb::WatchResponse> = stream.next().await.expect("failed to create the watch");
     assert!(created.is_some_and(|c| c.created));
     let before = Instant::now();
     let status = server.stop();
-    let took = before.elapsed();
+    let elapsed = before.elapsed();
     assert_eq!(status.signal(), Some(15), "{status}");
     let end = stream.next::<pb::WatchResponse>().await;
     assert!(!matches!(end, Ok(Some(_))), "the stream should have ended: {end:?}");
-    took
+    elapsed
 }
 
 /// A client cannot know about the first GOAWAY while its request is in transit. Each such request must be served, or be
@@ -324,17 +324,17 @@ async fn stop_with_a_stream() -> Duration {
 fn requests_between_the_two_goaways_of_a_shutdown_are_served() {
     use oxetcd_tests::frames::{DATA, GOAWAY, RawConnection, call, message_frames};
     use prost::Message as _;
-    let folder = TempDir::new("two-goaways");
-    let mut server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let dir = TempDir::new("two-goaways");
+    let mut server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let mut connection = RawConnection::open(&server.client_address());
     server.signal(rustix::process::Signal::TERM);
     let first = connection.until(|frame| frame.kind == GOAWAY);
     assert_eq!(first.payload, [0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0]);
     let requests = [
-        (1, ask::PUT, ask::put("k", "v").encode_to_vec()),
-        (3, ask::TXN, ask::txn(vec![], vec![], vec![]).encode_to_vec()),
-        (5, ask::GRANT, ask::grant(7, 60).encode_to_vec()),
-        (7, ask::KEEP_ALIVE, pb::LeaseKeepAliveRequest { id: 7 }.encode_to_vec()),
+        (1, request::PUT, request::put("k", "v").encode_to_vec()),
+        (3, request::TXN, request::txn(vec![], vec![], vec![]).encode_to_vec()),
+        (5, request::GRANT, request::grant(7, 60).encode_to_vec()),
+        (7, request::KEEP_ALIVE, pb::LeaseKeepAliveRequest { id: 7 }.encode_to_vec()),
     ];
     for (stream, path, request) in &requests {
         connection.send(&[call(*stream, path, &[]), message_frames(*stream, false, request, true)].concat());
@@ -347,15 +347,15 @@ fn requests_between_the_two_goaways_of_a_shutdown_are_served() {
         assert_eq!(served(stream), stream <= last_stream, "{path}: {frames:?}");
     }
     assert!(last.is_some(), "no final GOAWAY: {frames:?}");
-    server.ended();
+    server.wait_for_exit();
 }
 
 #[test]
 fn a_gateway_request_that_began_before_a_shutdown_is_served() {
     use oxetcd_tests::frames::{GOAWAY, RawConnection};
     use std::io::{Read as _, Write as _};
-    let folder = TempDir::new("gateway-shutdown");
-    let mut server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let dir = TempDir::new("gateway-shutdown");
+    let mut server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let body = r#"{"key":"aw==","value":"dg=="}"#;
     let mut http = std::net::TcpStream::connect(server.client_address()).expect("failed to connect");
     let length = body.len();
@@ -369,21 +369,21 @@ fn a_gateway_request_that_began_before_a_shutdown_is_served() {
     let mut response = String::new();
     http.read_to_string(&mut response).expect("read failed");
     assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
-    server.ended();
+    server.wait_for_exit();
 }
 
 /// Server flags and the expected error text, or `None` if the server should start.
-type Told = (&'static [&'static str], Option<&'static str>);
+type FlagCase = (&'static [&'static str], Option<&'static str>);
 
 /// Each set of flags is also passed to Go etcd, if available. Both servers must start, or both must exit with the same code.
 #[test]
-fn flags_are_taken_and_refused_as_by_go_etcd() {
-    let folder = TempDir::new("as-go");
+fn flag_validation_matches_go() {
+    let dir = TempDir::new("as-go");
     let go = Reference::find().map(|reference| reference.program("3.7", "etcd"));
-    let mut programs = vec![our_etcd()];
+    let mut programs = vec![oxetcd_binary()];
     programs.extend(go);
-    let yaml = folder.join("etcd.yaml");
-    let cases: &[Told] = &[
+    let yaml = dir.join("etcd.yaml");
+    let cases: &[FlagCase] = &[
         (&["--version", "foo"], Some("is not a valid flag")),
         (&["--auto-compaction-retention="], None),
         (&["--auto-compaction-mode=revision", "--auto-compaction-retention=1h"], None),
@@ -408,13 +408,13 @@ fn flags_are_taken_and_refused_as_by_go_etcd() {
         (&["--initial-cluster=default=http://127.0.0.1:1"], Some("(resolved urls: ")),
         (&["--initial-cluster= default =http://127.0.0.1:1"], Some("couldn't find local name")),
     ];
-    for (n, (flags, word)) in cases.iter().enumerate() {
+    for (n, (flags, fragment)) in cases.iter().enumerate() {
         for (m, program) in programs.iter().enumerate() {
-            let launch = Launch::new(program, &folder.join(&format!("{n}-{m}"))).with_flags(flags);
-            compare(&launch, *word);
+            let launch = Launch::new(program, &dir.join(&format!("{n}-{m}"))).with_flags(flags);
+            compare(&launch, *fragment);
         }
     }
-    for (n, (text, word)) in [
+    for (n, (text, fragment)) in [
         ("name: default\n---\nname: [\n", None),
         ("log-level: ''\nlog-format: ''\nlog-outputs: []\nauth-token: ''\nauto-compaction-retention: ''\n", None),
         ("\tname: x\n", Some("found a tab character that violates indentation")),
@@ -423,10 +423,10 @@ fn flags_are_taken_and_refused_as_by_go_etcd() {
     .enumerate()
     {
         for (m, program) in programs.iter().enumerate() {
-            let mut launch = Launch::new(program, &folder.join(&format!("yaml-{n}-{m}")));
+            let mut launch = Launch::new(program, &dir.join(&format!("yaml-{n}-{m}")));
             fs::write(&yaml, as_file(&launch) + text).expect("failed to write the file");
             launch = launch.with_flags(&[&format!("--config-file={}", yaml.display())]);
-            compare(&launch, word);
+            compare(&launch, fragment);
         }
     }
 }
@@ -440,24 +440,24 @@ fn as_file(launch: &Launch) -> String {
     )
 }
 
-fn compare(launch: &Launch, word: Option<&str>) {
-    let what = format!("{} {:?}", launch.binary.display(), launch.flags);
-    match (launch.try_start(), word) {
+fn compare(launch: &Launch, fragment: Option<&str>) {
+    let case = format!("{} {:?}", launch.binary.display(), launch.flags);
+    match (launch.try_start(), fragment) {
         (Ok(server), None) => drop(server),
-        (Ok(_), Some(word)) => panic!("{what}: the server started, but should have failed with {word:?}"),
-        (Err(refusal), None) => panic!("{what}: {refusal}"),
-        (Err(refusal), Some(word)) => {
+        (Ok(_), Some(fragment)) => panic!("{case}: the server started, but should have failed with {fragment:?}"),
+        (Err(failure), None) => panic!("{case}: {failure}"),
+        (Err(failure), Some(fragment)) => {
             // Exit code 2 is used for flag parse errors and for an invalid log level, on which Go etcd panics.
-            let code = if ["invalid value", "unrecognized level"].contains(&word) { 2 } else { 1 };
-            assert_eq!(refusal.code, Some(code), "{what}: {refusal}");
-            assert!(refusal.log.contains(word), "{what}: no {word:?} in {refusal}");
+            let code = if ["invalid value", "unrecognized level"].contains(&fragment) { 2 } else { 1 };
+            assert_eq!(failure.code, Some(code), "{case}: {failure}");
+            assert!(failure.log.contains(fragment), "{case}: no {fragment:?} in {failure}");
         }
     }
 }
 
 #[test]
-fn a_cluster_may_name_this_host_otherwise_than_the_member_does() {
-    let folder = TempDir::new("names");
+fn initial_cluster_hostname_matches_advertised_ip() {
+    let dir = TempDir::new("names");
     let name = text(&run(&mut Command::new("hostname")).stdout);
     let lookup = run(Command::new("getent").args(["ahostsv4", name.trim()]));
     let Some(address) = text(&lookup.stdout).split_whitespace().next().map(str::to_owned) else {
@@ -465,8 +465,8 @@ fn a_cluster_may_name_this_host_otherwise_than_the_member_does() {
         return;
     };
     let go = Reference::find().map(|reference| reference.program("3.7", "etcd"));
-    for (n, program) in [our_etcd()].into_iter().chain(go).enumerate() {
-        let launch = Launch::new(&program, &folder.join(&format!("{n}")));
+    for (n, program) in [oxetcd_binary()].into_iter().chain(go).enumerate() {
+        let launch = Launch::new(&program, &dir.join(&format!("{n}")));
         let port = launch.peer_port;
         let launch = launch.with_flags(&[
             &format!("--listen-peer-urls=http://0.0.0.0:{port}"),
@@ -479,10 +479,10 @@ fn a_cluster_may_name_this_host_otherwise_than_the_member_does() {
 
 #[test]
 fn signals_that_go_programs_ignore_are_ignored() {
-    let folder = TempDir::new("signals");
+    let dir = TempDir::new("signals");
     let go = Reference::find().map(|reference| reference.program("3.7", "etcd"));
-    for (n, program) in [our_etcd()].into_iter().chain(go).enumerate() {
-        let server = Launch::new(&program, &folder.join(&format!("{n}"))).start();
+    for (n, program) in [oxetcd_binary()].into_iter().chain(go).enumerate() {
+        let server = Launch::new(&program, &dir.join(&format!("{n}"))).start();
         for signal in ["USR1", "USR2", "ALRM", "VTALRM", "PROF", "IO", "PWR", "XCPU", "XFSZ", "PIPE", "35", "64"] {
             let kill = Command::new("kill").args(["-s", signal, &server.pid().to_string()]).status();
             assert!(kill.is_ok_and(|status| status.success()), "kill -s {signal}");
@@ -506,9 +506,9 @@ async fn a_member_serves_under_valgrind() {
     if Command::new("valgrind").arg("--version").output().is_err() {
         return oxetcd_tests::skipped!("a member under valgrind: valgrind is not installed");
     }
-    let folder = TempDir::new("valgrind");
+    let dir = TempDir::new("valgrind");
     let wrapper = ["valgrind", "--tool=none"].map(String::from).into();
-    let server = Launch { wrapper, ..Launch::new(&our_etcd(), &folder.join("data")) }.start();
+    let server = Launch { wrapper, ..Launch::new(&oxetcd_binary(), &dir.join("data")) }.start();
     fill(&server, 0, 10).await;
     server.stop();
 }

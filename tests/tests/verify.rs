@@ -3,8 +3,8 @@
 mod tools;
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_tests::ask;
-use oxetcd_tests::places::our_etcd;
+use oxetcd_tests::request;
+use oxetcd_tests::paths::oxetcd_binary;
 use oxetcd_tests::process::Launch;
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
@@ -12,13 +12,13 @@ use rustix::process::Signal;
 use std::path::Path;
 use std::time::Duration;
 use tonic::Status;
-use tools::{ask as say, our_etcdutl, words};
+use tools::{run_tool as run_command, our_etcdutl, split_args};
 
 const PASSED: [&str; 2] = ["successful at startup", "successful at shutdown"];
 const UNKNOWN: &str = "unrecognized environment variable";
 
 fn launch(data: &Path, verify: Option<&str>) -> Launch {
-    let mut launch = Launch::new(&our_etcd(), data);
+    let mut launch = Launch::new(&oxetcd_binary(), data);
     launch.env.extend(verify.map(|value| ("ETCD_VERIFY".into(), value.into())));
     launch
 }
@@ -26,10 +26,10 @@ fn launch(data: &Path, verify: Option<&str>) -> Launch {
 /// Starts a member, writes one key three times, stops the member and returns its log.
 async fn three_versions(data: &Path, verify: Option<&str>) -> String {
     let server = launch(data, verify).start();
-    let wire = Wire::connect(&server.client_url()).await;
+    let client = Wire::connect(&server.client_url()).await;
     for value in ["1", "2", "3"] {
-        let done: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put("verifiedkey", value)).await;
-        done.expect("put failed");
+        let result: Result<pb::PutResponse, Status> = client.unary(request::PUT, &request::put("verifiedkey", value)).await;
+        result.expect("put failed");
     }
     server.signal(Signal::TERM);
     if verify.is_some() {
@@ -41,27 +41,27 @@ async fn three_versions(data: &Path, verify: Option<&str>) -> String {
 }
 
 /// Corrupts the backend by changing the key's version from 3 to 9 in every page that contains it.
-fn forge(db: &Path) {
+fn corrupt_version(db: &Path) {
     let mut bytes = std::fs::read(db).expect("failed to read the file");
     let key = b"\x0a\x0bverifiedkey\x10\x02\x18\x04\x20\x03";
-    let places: Vec<usize> =
+    let offsets: Vec<usize> =
         bytes.windows(key.len()).enumerate().filter(|(_, w)| *w == key).map(|(at, _)| at).collect();
-    assert!(!places.is_empty());
-    for at in places {
+    assert!(!offsets.is_empty());
+    for at in offsets {
         bytes[at + key.len() - 1] = 9;
     }
     std::fs::write(db, bytes).expect("failed to write the file");
 }
 
 #[tokio::test]
-async fn what_is_broken_is_found_when_it_is_asked_for_and_only_then() {
-    let folder = TempDir::new("verify");
-    let quiet = three_versions(&folder.join("quiet"), None).await;
+async fn broken_invariant_is_detected_only_with_etcd_verify() {
+    let dir = TempDir::new("verify");
+    let quiet = three_versions(&dir.join("quiet"), None).await;
     assert!(!quiet.contains("verification"), "{quiet}");
-    let data = folder.join("data");
-    let told = three_versions(&data, Some("all")).await;
-    assert!(PASSED.iter().all(|text| told.contains(text)) && !told.contains(UNKNOWN), "{told}");
-    forge(&data.join("member/snap/db"));
+    let data = dir.join("data");
+    let log = three_versions(&data, Some("all")).await;
+    assert!(PASSED.iter().all(|text| log.contains(text)) && !log.contains(UNKNOWN), "{log}");
+    corrupt_version(&data.join("member/snap/db"));
     // Without `ETCD_VERIFY`, the corruption goes unnoticed and the server starts.
     drop(launch(&data, None).start());
     let server = launch(&data, Some("no")).start();
@@ -69,12 +69,12 @@ async fn what_is_broken_is_found_when_it_is_asked_for_and_only_then() {
     drop(server);
     for value in ["all", "assert"] {
         let refused = launch(&data, Some(value)).try_start().expect_err("verification should prevent the start");
-        let clear = ["verification failed", "verifiedkey", "has version 9", "restore a backup"];
-        assert!(clear.iter().all(|text| refused.log.contains(text)), "{value}: {refused}");
+        let expected = ["verification failed", "verifiedkey", "has version 9", "restore a backup"];
+        assert!(expected.iter().all(|text| refused.log.contains(text)), "{value}: {refused}");
     }
-    let defragment = words(&format!("defrag --data-dir {}", data.display()));
-    let offline = |env: &[(&str, &str)]| say(&our_etcdutl(), folder.path(), env, &defragment, b"");
+    let defragment = split_args(&format!("defrag --data-dir {}", data.display()));
+    let offline = |env: &[(&str, &str)]| run_command(&our_etcdutl(), dir.path(), env, &defragment, b"");
     assert_eq!(offline(&[]).code, Some(0));
-    let said = offline(&[("ETCD_VERIFY", "ALL")]);
-    assert!(said.code == Some(1) && said.err.contains("has version 9"), "{said:?}");
+    let output = offline(&[("ETCD_VERIFY", "ALL")]);
+    assert!(output.code == Some(1) && output.err.contains("has version 9"), "{output:?}");
 }

@@ -1,13 +1,13 @@
 //! Tests data directory compatibility across versions: upgrading from Go etcd 3.5 and 3.6, switching to Go etcd 3.7, and downgrading to 3.6 with the standard procedure. Requires `OXETCD_REFERENCE`.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_tests::cluster::{Cluster, Seats, plan};
+use oxetcd_tests::cluster::{Cluster, TestCluster, plan};
 use oxetcd_tests::history::History;
-use oxetcd_tests::places::{Reference, built, go_etcd, our_etcd};
+use oxetcd_tests::paths::{Reference, build_binaries, go_etcd, oxetcd_binary};
 use oxetcd_tests::process::{Launch, Server, run, text};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
-use oxetcd_tests::{ask, web};
+use oxetcd_tests::{request, web};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,12 +16,12 @@ use std::time::Duration;
 async fn write(history: &mut History, server: &Server) {
     let load = history.load(server, 4);
     tokio::time::sleep(Duration::from_millis(300)).await;
-    load.end().await;
+    load.stop().await;
 }
 
 async fn status(server: &Server) -> pb::StatusResponse {
-    let wire = Wire::connect(&server.client_url()).await;
-    wire.unary(ask::STATUS, &pb::StatusRequest {}).await.expect("failed to get the status")
+    let client = Wire::connect(&server.client_url()).await;
+    client.unary(request::STATUS, &pb::StatusRequest {}).await.expect("failed to get the status")
 }
 
 /// Waits until the server's storage version is `version`: it follows the cluster version within seconds.
@@ -36,24 +36,24 @@ async fn until_storage_is(server: &Server, version: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_older_versions_to_ours_and_on_to_go() {
+async fn data_dir_upgrades_from_old_go_to_oxetcd_to_go_3_7() {
     let Some(reference) = Reference::find() else { return };
     for version in ["3.5", "3.6"] {
         if !reference.has(version) {
             oxetcd_tests::skipped!("OXETCD_REFERENCE has no Go etcd {version}");
             continue;
         }
-        let folder = TempDir::new("older");
-        let mut launch = Launch::new(&reference.program(version, "etcd"), &folder.join("data"));
+        let dir = TempDir::new("older");
+        let mut launch = Launch::new(&reference.program(version, "etcd"), &dir.join("data"));
         let mut history = History::new(1);
         let server = launch.start();
-        history.found_keys(&server).await;
+        history.init_keys(&server).await;
         write(&mut history, &server).await;
         history.verify_keys(&server).await;
         let ids = status(&server).await.header.map(|h| (h.cluster_id, h.member_id));
         server.kill();
 
-        let server = launch.clone().with_binary(&our_etcd()).start();
+        let server = launch.clone().with_binary(&oxetcd_binary()).start();
         history.verify(&server).await;
         assert_eq!(status(&server).await.header.map(|h| (h.cluster_id, h.member_id)), ids, "the cluster or member ID changed");
         until_storage_is(&server, "3.7.0").await;
@@ -61,7 +61,7 @@ async fn from_older_versions_to_ours_and_on_to_go() {
         history.verify(&server).await;
         server.kill();
 
-        let server = launch.clone().with_binary(&our_etcd()).start();
+        let server = launch.clone().with_binary(&oxetcd_binary()).start();
         history.verify(&server).await;
         server.stop();
         let server = launch.clone().with_binary(&reference.program("3.7", "etcd")).start();
@@ -72,33 +72,33 @@ async fn from_older_versions_to_ours_and_on_to_go() {
 
 /// Go etcd 3.7 panics on raft log entries written by 3.5 members, so an oxetcd leader must not send them to it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_of_go_3_7_joins_what_began_with_3_5() {
+async fn go_3_7_member_joins_cluster_upgraded_from_3_5() {
     let Some(reference) = Reference::find() else { return };
     if !reference.has("3.5") {
         oxetcd_tests::skipped!("OXETCD_REFERENCE has no Go etcd 3.5");
         return;
     }
-    let folder = TempDir::new("joins-older");
-    let mut seats = Seats::found(&[reference.program("3.5", "etcd")], folder.path(), &[]);
-    seats.put_soon(0, "old").await;
-    seats.stop(0);
-    *seats.launch(0) = seats.launch(0).clone().with_binary(&our_etcd());
-    seats.start(0);
-    until_storage_is(seats.server(0), "3.7.0").await;
-    let launch = Launch::new(&reference.program("3.7", "etcd"), &folder.join("new"));
-    seats.join(0, launch).await;
-    seats.put_soon(1, "new").await;
-    seats.agree().await;
+    let dir = TempDir::new("joins-older");
+    let mut cluster = TestCluster::bootstrap(&[reference.program("3.5", "etcd")], dir.path(), &[]);
+    cluster.put_with_retry(0, "old").await;
+    cluster.stop(0);
+    *cluster.launch(0) = cluster.launch(0).clone().with_binary(&oxetcd_binary());
+    cluster.start(0);
+    until_storage_is(cluster.server(0), "3.7.0").await;
+    let launch = Launch::new(&reference.program("3.7", "etcd"), &dir.join("new"));
+    cluster.join(0, launch).await;
+    cluster.put_with_retry(1, "new").await;
+    cluster.assert_consistent().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn down_to_3_6_by_etcds_own_procedure() {
+async fn downgrade_procedure_lets_go_3_6_start() {
     let Some(reference) = Reference::find() else { return };
-    let folder = TempDir::new("downgrade");
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
+    let dir = TempDir::new("downgrade");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
     let mut history = History::new(2);
     let server = launch.start();
-    history.found(&server).await;
+    history.init(&server).await;
     write(&mut history, &server).await;
     history.verify(&server).await;
     until_storage_is(&server, "3.7.0").await;
@@ -109,9 +109,9 @@ async fn down_to_3_6_by_etcds_own_procedure() {
     assert!(older.try_start().is_err(), "Go etcd 3.6 unexpectedly started on a 3.7 data directory");
 
     let server = launch.start();
-    let wire = Wire::connect(&server.client_url()).await;
+    let client = Wire::connect(&server.client_url()).await;
     let enable = pb::DowngradeRequest { action: 1, version: "3.6".into() };
-    let enabled: pb::DowngradeResponse = wire.unary(ask::DOWNGRADE, &enable).await.expect("failed to enable the downgrade");
+    let enabled: pb::DowngradeResponse = client.unary(request::DOWNGRADE, &enable).await.expect("failed to enable the downgrade");
     assert_eq!(enabled.version, "3.7");
     until_storage_is(&server, "3.6.0").await;
     write(&mut history, &server).await;
@@ -135,7 +135,7 @@ const DROP_V2: &str = "--v2-deprecation=write-only-drop-data";
 fn v2(server: &Server, method: &str, path: &str, body: &str) -> String {
     let kind = if body.starts_with('{') { "application/json" } else { "application/x-www-form-urlencoded" };
     let reply = web::send(&server.client_address(), method, &format!("/v2/{path}"), &[("Content-Type", kind)], body);
-    assert!((200..300).contains(&reply.status), "{method} {path}: {}", reply.shown());
+    assert!((200..300).contains(&reply.status), "{method} {path}: {}", reply.summary());
     reply.body
 }
 
@@ -154,8 +154,8 @@ fn v2_data_prevents_the_start_until_it_is_deleted_or_dropped() {
     let Some(go) = go_etcd("3.5") else { return };
     // The data is only in the WAL, or mostly in a `.snap` file.
     for snapshot_count in [100_000, 4] {
-        let folder = TempDir::new("v2-data");
-        let data = folder.join("data");
+        let dir = TempDir::new("v2-data");
+        let data = dir.join("data");
         let mut old =
             Launch::new(&go, &data).with_flags(&["--enable-v2", &format!("--snapshot-count={snapshot_count}")]);
         let server = old.start();
@@ -168,13 +168,13 @@ fn v2_data_prevents_the_start_until_it_is_deleted_or_dropped() {
         server.stop();
 
         let before = files(&data);
-        let ours = Launch { flags: Vec::new(), ..old.clone().with_binary(&our_etcd()) };
-        let refusal = ours.try_start().expect_err("v2 data should prevent the start");
-        assert!(refusal.log.contains("holds 5 v2 keys, 1 v2 role.") && refusal.log.contains(DROP_V2), "{refusal}");
-        let etcdutl = built(&["etcdutl"]).join("etcdutl");
+        let ours = Launch { flags: Vec::new(), ..old.clone().with_binary(&oxetcd_binary()) };
+        let failure = ours.try_start().expect_err("v2 data should prevent the start");
+        assert!(failure.log.contains("holds 5 v2 keys, 1 v2 role.") && failure.log.contains(DROP_V2), "{failure}");
+        let etcdutl = build_binaries(&["etcdutl"]).join("etcdutl");
         let check = || run(Command::new(&etcdutl).args(["check", "v2store", "--data-dir"]).arg(&data));
         assert!(text(&check().stderr).contains("5 v2 keys, 1 v2 role"), "{:?}", check());
-        assert_eq!((refusal.code, files(&data)), (Some(1), before));
+        assert_eq!((failure.code, files(&data)), (Some(1), before));
 
         if snapshot_count == 4 {
             ours.clone().with_flags(&[DROP_V2]).try_start().expect("the server failed to start").stop();
@@ -195,9 +195,9 @@ fn v2_data_prevents_the_start_until_it_is_deleted_or_dropped() {
 #[test]
 fn a_snapshot_with_v2_data_is_refused_unless_it_is_to_be_dropped() {
     let Some(go) = go_etcd("3.5") else { return };
-    let folder = TempDir::new("v2-snapshot");
-    let mut launches = plan(&go, folder.path(), 3);
-    let late = launches.pop().expect("the collection should not be empty").with_binary(&our_etcd());
+    let dir = TempDir::new("v2-snapshot");
+    let mut launches = plan(&go, dir.path(), 3);
+    let late = launches.pop().expect("the collection should not be empty").with_binary(&oxetcd_binary());
     let flags = ["--enable-v2", "--snapshot-count=4", "--experimental-snapshot-catchup-entries=1"];
     let launches: Vec<Launch> = launches.into_iter().map(|launch| launch.with_flags(&flags)).collect();
     let cluster = Cluster::start(&launches).expect("two of three are a quorum");
@@ -205,7 +205,7 @@ fn a_snapshot_with_v2_data_is_refused_unless_it_is_to_be_dropped() {
     cluster.wait_for_log("compacted Raft logs");
 
     let refusing = oxetcd_tests::program::Program::start("etcd", late.command());
-    refusing.complains("refusing a snapshot from the leader because it holds v2 data");
+    refusing.expect_stderr("refusing a snapshot from the leader because it holds v2 data");
     drop(refusing);
     let server = late.with_flags(&[DROP_V2]).try_start().expect("the server failed to start");
     assert!(server.wait_for_log("discarding v2 data", Duration::from_secs(120)), "{}", server.log());

@@ -5,9 +5,9 @@
 use api::pb::authpb::{UserAddOptions, permission::Type};
 use api::pb::etcdserverpb as pb;
 use bytes::{Buf as _, Bytes};
-use oxetcd_tests::ask::{self, Op};
-use oxetcd_tests::cluster::Seats;
-use oxetcd_tests::places::{count, go_etcd, our_etcd};
+use oxetcd_tests::request::{self, Op};
+use oxetcd_tests::cluster::TestCluster;
+use oxetcd_tests::paths::{env_count, go_etcd, oxetcd_binary};
 use oxetcd_tests::process::{Launch, Proxy};
 use oxetcd_tests::rng::Rng;
 use oxetcd_tests::script::auth;
@@ -35,12 +35,12 @@ fn field(number: u32, value: &[u8]) -> Vec<u8> {
 
 /// Returns a transaction that puts the key `deep` inside `levels` nested transactions.
 fn nested_put(levels: usize) -> Bytes {
-    let innermost = ask::txn(vec![], vec![ask::put("deep", "v").op()], vec![]).encode_to_vec();
+    let innermost = request::txn(vec![], vec![request::put("deep", "v").op()], vec![]).encode_to_vec();
     (0..levels).fold(innermost, |inner, _| field(2, &field(4, &inner))).into()
 }
 
-async fn version_of(wire: &Wire, key: &str) -> i64 {
-    let range: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get(key)).await.expect("range request failed");
+async fn version_of(client: &Wire, key: &str) -> i64 {
+    let range: pb::RangeResponse = client.unary(request::RANGE, &request::get(key)).await.expect("range request failed");
     range.kvs.first().map_or(0, |kv| kv.version)
 }
 
@@ -111,27 +111,27 @@ fn valid_request(rng: &mut Rng) -> (&'static str, Vec<u8>) {
     let key = format!("key{}", rng.below(6));
     let name = format!("name{}", rng.below(30));
     let lease = 1 + rng.below(3) as i64;
-    let put = pb::PutRequest { lease: if rng.one_in(3) { lease } else { 0 }, ..ask::put(&key, "value") };
+    let put = pb::PutRequest { lease: if rng.one_in(3) { lease } else { 0 }, ..request::put(&key, "value") };
     match rng.below(16) {
-        0..=3 => (ask::PUT, put.encode_to_vec()),
-        4 => (ask::DELETE, ask::delete(&key, "key4").encode_to_vec()),
-        5 => (ask::GRANT, ask::grant(lease, 3600).encode_to_vec()),
-        6 => (ask::REVOKE, pb::LeaseRevokeRequest { id: lease }.encode_to_vec()),
+        0..=3 => (request::PUT, put.encode_to_vec()),
+        4 => (request::DELETE, request::delete(&key, "key4").encode_to_vec()),
+        5 => (request::GRANT, request::grant(lease, 3600).encode_to_vec()),
+        6 => (request::REVOKE, pb::LeaseRevokeRequest { id: lease }.encode_to_vec()),
         7 => {
             let options = Some(UserAddOptions { no_password: true });
             (USER_ADD, pb::AuthUserAddRequest { name, options, ..Default::default() }.encode_to_vec())
         }
         8 => (ROLE_ADD, auth::role(&name).encode_to_vec()),
-        9 => (GRANT_PERMISSION, auth::granted(&name, auth::permission(Type::Write, &key, "z")).encode_to_vec()),
+        9 => (GRANT_PERMISSION, auth::grant_permission_request(&name, auth::permission(Type::Write, &key, "z")).encode_to_vec()),
         _ => {
-            let inner = ask::txn(vec![ask::present("key0")], vec![put.op()], vec![ask::delete(&key, "").op()]);
-            let compares = vec![ask::value_is(&key, "value")];
-            let failure = vec![ask::put("other", "x").op(), ask::get(&key).op()];
+            let inner = request::txn(vec![request::present("key0")], vec![put.op()], vec![request::delete(&key, "").op()]);
+            let compares = vec![request::value_is(&key, "value")];
+            let failure = vec![request::put("other", "x").op(), request::get(&key).op()];
             let (success, failure) = match rng.one_in(2) {
                 true => (vec![inner.op()], failure),
                 false => (failure, vec![inner.op()]),
             };
-            (ask::TXN, ask::txn(compares, success, failure).encode_to_vec())
+            (request::TXN, request::txn(compares, success, failure).encode_to_vec())
         }
     }
 }
@@ -145,13 +145,13 @@ fn decode_error(result: &Result<Bytes, Status>) -> Option<String> {
 
 async fn send_mutations_through(version: &str) {
     let Some(go) = go_etcd(version) else { return };
-    let folder = TempDir::for_cluster("mutations");
-    let mut seats = Seats::found(&[go, our_etcd(), our_etcd()], folder.path(), &[]);
-    seats.agree().await;
-    let (go, ours) = (seats.steady(0), seats.steady(1));
+    let dir = TempDir::for_cluster("mutations");
+    let mut cluster = TestCluster::bootstrap(&[go, oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
+    cluster.assert_consistent().await;
+    let (go, ours) = (cluster.retrying(0), cluster.retrying(1));
     let mut rng = Rng::new(41);
     let mut accepted = 0;
-    let rounds = count("OXETCD_MUTATIONS", 600);
+    let rounds = env_count("OXETCD_MUTATIONS", 600);
     for _ in 0..rounds {
         let (path, valid) = valid_request(&mut rng);
         let request = Bytes::from((0..=rng.below(3)).fold(valid, |request, _| mutate(&request, &mut rng)));
@@ -164,20 +164,20 @@ async fn send_mutations_through(version: &str) {
         }
     }
     assert!(accepted > rounds / 8, "Go accepted only {accepted} of {rounds} requests");
-    go.bytes(ask::TXN, nested_put(127), &[]).await.expect("the default --max-txn-ops allows 127 levels");
+    go.bytes(request::TXN, nested_put(127), &[]).await.expect("the default --max-txn-ops allows 127 levels");
 
     // One member replays the entries from its WAL, and the other loads their results from its backend.
-    seats.kill(1);
-    seats.start(1);
-    seats.stop(2);
-    seats.start(2);
-    seats.agree().await;
+    cluster.kill(1);
+    cluster.start(1);
+    cluster.stop(2);
+    cluster.start(2);
+    cluster.assert_consistent().await;
     let mut states = Vec::new();
     for n in 0..3 {
-        let wire = seats.steady(n);
+        let client = cluster.retrying(n);
         let status: pb::AuthStatusResponse =
-            wire.unary(AUTH_STATUS, &pb::AuthStatusRequest {}).await.expect("failed to get the status");
-        states.push((status.auth_revision, version_of(&wire, "deep").await));
+            client.unary(AUTH_STATUS, &pb::AuthStatusRequest {}).await.expect("failed to get the status");
+        states.push((status.auth_revision, version_of(&client, "deep").await));
     }
     assert_eq!(states, [(states[0].0, 1); 3]);
 }
@@ -195,34 +195,34 @@ async fn mutated_requests_through_a_go_3_6_member_apply_identically() {
 #[tokio::test]
 async fn a_go_directory_with_unusual_entries_can_be_migrated() {
     let Some(go) = go_etcd("3.7") else { return };
-    let folder = TempDir::new("unusual-entries");
-    let mut launch = Launch::new(&go, &folder.join("data"));
+    let dir = TempDir::new("unusual-entries");
+    let mut launch = Launch::new(&go, &dir.join("data"));
     let server = launch.start();
-    let wire = Wire::connect(&server.client_url()).await;
-    wire.bytes(ask::PUT, PUT_WITH_WRONG_WIRE_TYPE, &[]).await.expect("Go ignores the field");
-    wire.bytes(ask::TXN, nested_put(49), &[]).await.expect("transaction failed");
+    let client = Wire::connect(&server.client_url()).await;
+    client.bytes(request::PUT, PUT_WITH_WRONG_WIRE_TYPE, &[]).await.expect("Go ignores the field");
+    client.bytes(request::TXN, nested_put(49), &[]).await.expect("transaction failed");
     // Go stores the unknown field of the options in its backend.
     let user = [field(1, b"alice"), field(3, b"\x08\x01\x0a\x00")].concat();
-    wire.bytes(USER_ADD, user.into(), &[]).await.expect("Go ignores the field");
+    client.bytes(USER_ADD, user.into(), &[]).await.expect("Go ignores the field");
     server.stop();
 
-    let server = launch.with_binary(&our_etcd()).start();
-    let wire = Wire::connect(&server.client_url()).await;
-    assert_eq!((version_of(&wire, "k").await, version_of(&wire, "deep").await), (1, 1));
+    let server = launch.with_binary(&oxetcd_binary()).start();
+    let client = Wire::connect(&server.client_url()).await;
+    assert_eq!((version_of(&client, "k").await, version_of(&client, "deep").await), (1, 1));
     let users: pb::AuthUserListResponse =
-        wire.unary("/etcdserverpb.Auth/UserList", &pb::AuthUserListRequest {}).await.expect("list request failed");
+        client.unary("/etcdserverpb.Auth/UserList", &pb::AuthUserListRequest {}).await.expect("list request failed");
     assert_eq!(users.users, ["alice"]);
 }
 
 #[tokio::test]
 async fn transactions_nest_as_deeply_as_max_txn_ops_allows() {
-    let folder = TempDir::new("nested");
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
+    let dir = TempDir::new("nested");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
     let server = launch.start();
-    let wire = Wire::connect(&server.client_url()).await;
-    wire.bytes(ask::TXN, nested_put(127), &[]).await.expect("127 nesting levels should be accepted");
+    let client = Wire::connect(&server.client_url()).await;
+    client.bytes(request::TXN, nested_put(127), &[]).await.expect("127 nesting levels should be accepted");
     for levels in [128, 4998] {
-        let refused = wire.bytes(ask::TXN, nested_put(levels), &[]).await.expect_err("nesting beyond the limit should fail");
+        let refused = client.bytes(request::TXN, nested_put(levels), &[]).await.expect_err("nesting beyond the limit should fail");
         assert_eq!(refused.message(), "etcdserver: too many operations in txn request");
     }
 
@@ -235,12 +235,12 @@ async fn transactions_nest_as_deeply_as_max_txn_ops_allows() {
     let mut launch = launch.with_flags(&["--max-txn-ops=10000"]);
     let server = launch.start();
     let endpoints = format!("--endpoints={}", server.client_address());
-    let proxy = Proxy::start(&our_etcd(), "grpc-proxy", &[&endpoints], "started gRPC proxy");
+    let proxy = Proxy::start(&oxetcd_binary(), "grpc-proxy", &[&endpoints], "started gRPC proxy");
     for url in [server.client_url(), proxy.url()] {
-        let wire = Wire::connect(&url).await;
-        wire.bytes(ask::PUT, PUT_WITH_WRONG_WIRE_TYPE, &[]).await.expect("the field is ignored");
-        wire.bytes(ask::TXN, nested_put(4998), &[]).await.expect("Go etcd's maximum nesting depth should be accepted");
-        let refused = wire.bytes(ask::TXN, nested_put(4999), &[]).await.expect_err("nesting beyond the limit should fail");
+        let client = Wire::connect(&url).await;
+        client.bytes(request::PUT, PUT_WITH_WRONG_WIRE_TYPE, &[]).await.expect("the field is ignored");
+        client.bytes(request::TXN, nested_put(4998), &[]).await.expect("Go etcd's maximum nesting depth should be accepted");
+        let refused = client.bytes(request::TXN, nested_put(4999), &[]).await.expect_err("nesting beyond the limit should fail");
         assert!(refused.message().ends_with("exceeded maximum recursion depth"), "{refused}");
     }
     server.kill();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 /// Allowed permissive licenses. NOTICE and the source archive satisfy their terms.
-const LICENCES: [&str; 8] = ["0BSD", "Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", "Unicode-3.0", "Zlib"];
+const LICENSES: [&str; 8] = ["0BSD", "Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", "Unicode-3.0", "Zlib"];
 /// Banned crates, each with the reason.
 const BANNED: [(&str, &str); 4] = [
     ("openssl", "use rustls instead"),
@@ -25,17 +25,17 @@ pub fn check() -> Result<(), Box<dyn std::error::Error>> {
     }
     let metadata: Value = serde_json::from_slice(&output.stdout)?;
     let packages = metadata["packages"].as_array().ok_or("cargo metadata without packages")?;
-    let built = built(&metadata);
-    let wrong: Vec<String> = packages.iter().filter_map(|p| verdict(p, &built).err()).collect();
-    if wrong.is_empty() {
+    let built = non_dev_packages(&metadata);
+    let violations: Vec<String> = packages.iter().filter_map(|p| check_package(p, &built).err()).collect();
+    if violations.is_empty() {
         println!("{} packages passed the license, source and ban checks", packages.len());
         return Ok(());
     }
-    Err(wrong.join("\n").into())
+    Err(violations.join("\n").into())
 }
 
 /// Returns the IDs of all packages reachable from the workspace without dev-dependencies.
-fn built(metadata: &Value) -> BTreeSet<&str> {
+fn non_dev_packages(metadata: &Value) -> BTreeSet<&str> {
     let nodes = metadata["resolve"]["nodes"].as_array().map_or(&[][..], Vec::as_slice);
     let members = metadata["workspace_members"].as_array().map_or(&[][..], Vec::as_slice);
     let mut next: Vec<&str> = members.iter().filter_map(Value::as_str).collect();
@@ -55,22 +55,22 @@ fn only_for_tests(dependency: &Value) -> bool {
     !kinds.is_empty() && kinds.iter().all(|k| k["kind"] == "dev")
 }
 
-fn verdict(package: &Value, built: &BTreeSet<&str>) -> Result<(), String> {
+fn check_package(package: &Value, built: &BTreeSet<&str>) -> Result<(), String> {
     let name = package["name"].as_str().unwrap_or_default();
-    let shown = format!("{name} {}", package["version"].as_str().unwrap_or_default());
+    let label = format!("{name} {}", package["version"].as_str().unwrap_or_default());
     let source = package["source"].as_str();
     if source.is_some_and(|s| !s.starts_with("registry+")) {
-        return Err(format!("{shown}: comes from {}, not from the registry", source.unwrap_or_default()));
+        return Err(format!("{label}: comes from {}, not from the registry", source.unwrap_or_default()));
     }
     // Workspace crates have no source and are exempt from bans.
-    let compared_with = ORACLES.contains(&name) && !package["id"].as_str().is_some_and(|id| built.contains(id));
+    let is_test_oracle = ORACLES.contains(&name) && !package["id"].as_str().is_some_and(|id| built.contains(id));
     let banned = BANNED.iter().find(|(banned, _)| *banned == name);
-    if let Some((_, why)) = banned.filter(|_| source.is_some() && !compared_with) {
-        return Err(format!("{shown}: banned: {why}"));
+    if let Some((_, reason)) = banned.filter(|_| source.is_some() && !is_test_oracle) {
+        return Err(format!("{label}: banned: {reason}"));
     }
-    let licence = package["license"].as_str().ok_or_else(|| format!("{shown}: no license declared"))?;
-    let expression = spdx::Expression::parse_mode(licence, spdx::ParseMode::LAX)
-        .map_err(|e| format!("{shown}: failed to parse license {licence:?}: {e}"))?;
-    let fine = expression.evaluate(|wanted| wanted.license.id().is_some_and(|id| LICENCES.contains(&id.name)));
-    if fine { Ok(()) } else { Err(format!("{shown}: license {licence} is not allowed")) }
+    let license = package["license"].as_str().ok_or_else(|| format!("{label}: no license declared"))?;
+    let expression = spdx::Expression::parse_mode(license, spdx::ParseMode::LAX)
+        .map_err(|e| format!("{label}: failed to parse license {license:?}: {e}"))?;
+    let is_allowed = expression.evaluate(|requirement| requirement.license.id().is_some_and(|id| LICENSES.contains(&id.name)));
+    if is_allowed { Ok(()) } else { Err(format!("{label}: license {license} is not allowed")) }
 }

@@ -38,13 +38,13 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let outcome = match args.as_slice() {
+    let result = match args.as_slice() {
         ["protos"] => protos(false),
         ["protos", "--check"] => protos(true),
         ["docs"] => docs(false),
         ["docs", "--check"] => docs(true),
         ["dependencies"] => dependencies::check(),
-        ["release", words @ ..] => release::run(words),
+        ["release", rest @ ..] => release::run(rest),
         ["train", file] => release::train::run(Path::new(file)),
         _ => Err(format!(
             "usage: xtask protos [--check] | docs [--check] | dependencies | train FILE | {}",
@@ -52,7 +52,7 @@ fn main() -> ExitCode {
         )
         .into()),
     };
-    match outcome {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("xtask: {e}");
@@ -84,18 +84,18 @@ fn protos(check: bool) -> Result<()> {
     let mut config = prost_build::Config::new();
     config.bytes(["."]).enable_type_names().out_dir(&scratch);
     config.compile_fds(fds)?;
-    let outcome = install(&scratch, &root.join("crates/api/src/pb"), check);
+    let result = install(&scratch, &root.join("crates/api/src/pb"), check);
     std::fs::remove_dir_all(&scratch)?;
-    outcome
+    result
 }
 
 /// Writes or checks the protobuf descriptors that the JSON gateway uses, with source info stripped.
 fn descriptors(mut fds: prost_types::FileDescriptorSet, target: &Path, check: bool) -> Result<()> {
     fds.file.iter_mut().for_each(|file| file.source_code_info = None);
-    let fresh = fds.encode_to_vec();
+    let generated = fds.encode_to_vec();
     match check {
-        false => std::fs::write(target, fresh)?,
-        true if std::fs::read(target).ok().as_ref() == Some(&fresh) => {}
+        false => std::fs::write(target, generated)?,
+        true if std::fs::read(target).ok().as_ref() == Some(&generated) => {}
         true => return Err(format!("{} is stale: run `cargo run -p xtask -- protos`", target.display()).into()),
     }
     Ok(())
@@ -108,14 +108,14 @@ fn install(from: &Path, to: &Path, check: bool) -> Result<()> {
         std::fs::read_dir(from)?.map(|e| e.map(|e| e.path())).collect::<std::io::Result<_>>()?;
     files.sort();
     for file in files {
-        let fresh = std::fs::read_to_string(&file)?;
-        if fresh.lines().all(|l| l.trim().is_empty() || l.starts_with("//")) {
+        let generated = std::fs::read_to_string(&file)?;
+        if generated.lines().all(|l| l.trim().is_empty() || l.starts_with("//")) {
             continue;
         }
         let target = to.join(file.file_name().ok_or("generated file without a name")?);
         if !check {
-            std::fs::write(&target, fresh)?;
-        } else if std::fs::read_to_string(&target).ok().as_deref() != Some(&fresh) {
+            std::fs::write(&target, generated)?;
+        } else if std::fs::read_to_string(&target).ok().as_deref() != Some(&generated) {
             return Err(format!("{} is stale: run `cargo run -p xtask -- protos`", target.display()).into());
         }
     }

@@ -2,7 +2,7 @@
 
 use sha1::{Digest, Sha1};
 
-fn first_eight(digest: &[u8]) -> u64 {
+fn truncate_to_u64(digest: &[u8]) -> u64 {
     u64::from_be_bytes(std::array::from_fn(|i| digest[i]))
 }
 
@@ -20,7 +20,7 @@ pub fn member_id(peer_urls: &[String], token: &str, added_s: Option<u64>) -> u64
     if let Some(seconds) = added_s {
         hash.update(seconds.to_string());
     }
-    first_eight(&hash.finalize())
+    truncate_to_u64(&hash.finalize())
 }
 
 /// Computes the cluster ID by hashing the sorted IDs of the initial members.
@@ -31,7 +31,7 @@ pub fn cluster_id(members: &[u64]) -> u64 {
     for id in ids {
         hash.update(id.to_be_bytes());
     }
-    first_eight(&hash.finalize())
+    truncate_to_u64(&hash.finalize())
 }
 
 #[cfg(test)]
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_of_the_default_member_are_those_of_go_etcd() {
+    fn default_ids_match_go_etcd() {
         let member = member_id(&["http://localhost:2380".into()], "etcd-cluster", None);
         assert_eq!(member, 0x8e9e_05c5_2164_694d);
         assert_eq!(cluster_id(&[member]), 0xcdf8_1819_4e3a_8c32);
@@ -47,17 +47,17 @@ mod tests {
 
     /// The expected IDs come from the output shown in two etcd tutorials.
     #[test]
-    fn ids_are_those_that_tutorials_show() {
+    fn member_ids_match_tutorial_output() {
         let id = |ip: &str| member_id(&[format!("http://{ip}:2380")], "etcd-cluster", None);
-        let w2 = ["192.168.144.129", "192.168.144.133", "192.168.144.136"].map(id);
-        assert!([0xae_1193_8136_e019, 0x50aa_2c95_a5a6_c74b, 0x1a36_316d_0859_0385].iter().all(|id| w2.contains(id)));
+        let http_ids = ["192.168.144.129", "192.168.144.133", "192.168.144.136"].map(id);
+        assert!([0xae_1193_8136_e019, 0x50aa_2c95_a5a6_c74b, 0x1a36_316d_0859_0385].iter().all(|id| http_ids.contains(id)));
         let id = |ip: &str| member_id(&[format!("https://{ip}:2380")], "etcd-cluster", None);
-        let w5 = ["172.16.68.218", "172.16.68.219", "172.16.68.220"].map(id);
-        assert!([0x42f9_3285_6eb8_87aa, 0xa413_3386_5e3c_22ac, 0x7fc7_8604_4098_7164].iter().all(|id| w5.contains(id)));
+        let https_ids = ["172.16.68.218", "172.16.68.219", "172.16.68.220"].map(id);
+        assert!([0x42f9_3285_6eb8_87aa, 0xa413_3386_5e3c_22ac, 0x7fc7_8604_4098_7164].iter().all(|id| https_ids.contains(id)));
     }
 
     #[test]
-    fn the_order_of_urls_and_members_does_not_matter() {
+    fn ids_are_independent_of_input_order() {
         let (a, b) = ("http://a:1".to_owned(), "http://b:1".to_owned());
         assert_eq!(member_id(&[a.clone(), b.clone()], "t", None), member_id(&[b, a], "t", None));
         assert_eq!(cluster_id(&[1, 2]), cluster_id(&[2, 1]));

@@ -304,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_have_the_bytes_go_3_7_writes() {
+    fn entry_encoding_matches_go_etcd_3_7() {
         let e = Entry { term: 2, index: 3, kind: EntryKind::Normal, data: Bytes::from_static(b"x") };
         assert_eq!(e.encode(), [0x10, 2, 0x18, 3, 0x22, 1, b'x']);
         let noop = Entry { term: 2, index: 4, ..Entry::default() };
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn hard_state_writes_zeros_too() {
+    fn hard_state_encodes_zero_fields() {
         assert_eq!(HardState { term: 1, vote: 0, commit: 1 }.encode(), [0x08, 1, 0x10, 0, 0x18, 1]);
     }
 
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_enum_numbers_are_errors() {
+    fn unknown_enum_values_are_rejected() {
         assert!(Message::decode(Bytes::from_static(&[0x08, 99])).is_err());
         assert!(ConfChange::decode(Bytes::from_static(&[0x10, 9])).is_err());
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request as Op;
-use pb::response_op::Response as Done;
+use pb::response_op::Response as OpResponse;
 
 /// Returns the range end that selects all keys with `prefix`. Returns `\0` (unbounded) if the prefix is empty or all `0xff`.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
@@ -40,7 +40,7 @@ fn compare(key: &Bytes, target: CompareTarget, result: CompareResult, value: Tar
 }
 
 /// Builds a comparison that succeeds if the key's create revision is `revision`. Use 0 to test that the key does not exist.
-pub fn created_is(key: &Bytes, revision: i64) -> pb::Compare {
+pub fn created_at(key: &Bytes, revision: i64) -> pb::Compare {
     compare(key, CompareTarget::Create, CompareResult::Equal, TargetUnion::CreateRevision(revision))
 }
 
@@ -50,7 +50,7 @@ pub fn created_before(key: &Bytes, revision: i64) -> pb::Compare {
 }
 
 /// Builds a comparison that succeeds if the key's mod revision is `revision`. Use 0 to test that the key does not exist.
-pub fn modified_is(key: &Bytes, revision: i64) -> pb::Compare {
+pub fn modified_at(key: &Bytes, revision: i64) -> pb::Compare {
     compare(key, CompareTarget::Mod, CompareResult::Equal, TargetUnion::ModRevision(revision))
 }
 
@@ -60,17 +60,17 @@ pub fn modified_before(key: &Bytes, revision: i64) -> pb::Compare {
 }
 
 /// Builds a comparison that succeeds if the key has no lease.
-pub fn is_without_lease(key: &Bytes) -> pb::Compare {
+pub fn has_no_lease(key: &Bytes) -> pb::Compare {
     compare(key, CompareTarget::Lease, CompareResult::Equal, TargetUnion::Lease(0))
 }
 
 /// Returns `<name>/`, the key prefix of a lock or election.
-pub fn below(name: &[u8]) -> Bytes {
+pub fn key_prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
 /// Returns a session's key for a lock or election: `<name>/<lease ID in hex>`.
-pub fn key_of(name: &[u8], lease: i64) -> Bytes {
+pub fn session_key(name: &[u8], lease: i64) -> Bytes {
     [name, format!("/{lease:x}").as_bytes()].concat().into()
 }
 
@@ -92,12 +92,12 @@ pub fn newest_before(prefix: &Bytes, revision: i64) -> pb::RangeRequest {
 }
 
 /// Builds a transaction that creates the session's key for a lock or election if it is missing, and reads the current owner.
-pub fn take_place(name: &[u8], lease: i64, value: Bytes) -> pb::TxnRequest {
-    let key = key_of(name, lease);
+pub fn enqueue_txn(name: &[u8], lease: i64, value: Bytes) -> pb::TxnRequest {
+    let key = session_key(name, lease);
     let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
-    let owner = || op(Op::RequestRange(oldest(&below(name))));
+    let owner = || op(Op::RequestRange(oldest(&key_prefix(name))));
     pb::TxnRequest {
-        compare: vec![created_is(&key, 0)],
+        compare: vec![created_at(&key, 0)],
         failure: vec![op(Op::RequestRange(get)), owner()],
         success: vec![op(Op::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })), owner()],
     }
@@ -105,7 +105,7 @@ pub fn take_place(name: &[u8], lease: i64, value: Bytes) -> pb::TxnRequest {
 
 /// A session's position in the wait queue of a lock or election.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Place {
+pub struct QueuePosition {
     /// Create revision of the session's key, which determines its order in the queue.
     pub revision: i64,
     pub header: Option<pb::ResponseHeader>,
@@ -115,18 +115,18 @@ pub struct Place {
     pub owner: Option<mvccpb::KeyValue>,
 }
 
-impl Place {
+impl QueuePosition {
     /// Extracts the position from the response to [`enqueue_txn`].
-    pub fn read(response: pb::TxnResponse) -> Place {
+    pub fn from_response(response: pb::TxnResponse) -> QueuePosition {
         let mut ranges = response.responses.into_iter().filter_map(|r| match r.response {
-            Some(Done::ResponseRange(r)) => Some(r.kvs.into_iter().next()),
+            Some(OpResponse::ResponseRange(r)) => Some(r.kvs.into_iter().next()),
             _ => None,
         });
         let existing = if response.succeeded { None } else { ranges.next().flatten() };
         let owner = ranges.next().flatten();
         let now = response.header.as_ref().map_or(0, |h| h.revision);
         let revision = existing.as_ref().map_or(now, |kv| kv.create_revision);
-        Place { revision, header: response.header, existing, owner }
+        QueuePosition { revision, header: response.header, existing, owner }
     }
 
     /// Returns whether this session is first in the queue and so owns the lock or leadership.
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_ends_before_the_next_one() {
+    fn prefix_end_increments_last_byte_below_0xff() {
         for (prefix, end) in [
             (&b"foo"[..], &b"fop"[..]),
             (b"ab", b"ac"),
@@ -154,8 +154,8 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_below_their_name() {
-        assert_eq!(key_of(b"lock", 0x1f), "lock/1f");
-        assert_eq!(below(b"lock"), "lock/");
+    fn session_key_starts_with_key_prefix() {
+        assert_eq!(session_key(b"lock", 0x1f), "lock/1f");
+        assert_eq!(key_prefix(b"lock"), "lock/");
     }
 }

@@ -41,7 +41,7 @@ mod tests {
     use super::Version;
 
     #[test]
-    fn versions_parse_as_semver_does() {
+    fn parses_semantic_versions() {
         assert_eq!(Version::parse("3.7.5").unwrap().to_string(), "3.7.5");
         assert_eq!(Version::parse("3.6").unwrap().to_string(), "3.6.0");
         assert_eq!(Version::parse("3.7.0-rc.1").unwrap().to_string(), "3.7.0");

@@ -82,7 +82,7 @@ impl From<prost::DecodeError> for DecodeError {
 /// Returns an error if Go rejects the input. A message of exactly [`DEPTH_MAX`] levels is rejected too, because its log
 /// entry would have one more level, and Go members panic when they apply such an entry.
 pub fn decode<M: Message>(input: impl Buf + AsRef<[u8]> + Clone) -> Result<M, DecodeError> {
-    decode_by(Rules::Client, input)
+    decode_with_rules(Rules::Client, input)
 }
 
 /// Decodes a log entry's request or a backend record that any release of Go etcd may have written.
@@ -93,7 +93,7 @@ pub fn decode<M: Message>(input: impl Buf + AsRef<[u8]> + Clone) -> Result<M, De
 /// # Errors
 /// Returns an error if the input is truncated or invalid, or has more than [`DEPTH_MAX`] levels.
 pub fn decode_stored<M: Message>(input: impl Buf + AsRef<[u8]> + Clone) -> Result<M, DecodeError> {
-    decode_by(Rules::Stored, input)
+    decode_with_rules(Rules::Stored, input)
 }
 
 /// Decodes the request of a normal log entry, as [`decode_stored`] does.
@@ -104,11 +104,11 @@ pub fn decode_entry(data: &Bytes) -> Result<InternalRaftRequest, DecodeError> {
     decode_stored(data.clone())
 }
 
-fn decode_by<M: Message>(rules: Rules, input: impl Buf + AsRef<[u8]> + Clone) -> Result<M, DecodeError> {
+fn decode_with_rules<M: Message>(rules: Rules, input: impl Buf + AsRef<[u8]> + Clone) -> Result<M, DecodeError> {
     if let Ok(message) = M::decode(input.clone()) {
         return Ok(message);
     }
-    let known_fields = normalize(schema::of(&M::full_name()), input.as_ref(), rules)?;
+    let known_fields = normalize(schema::lookup(&M::full_name()), input.as_ref(), rules)?;
     let mut message = M::default();
     nested::merge(&mut message, &known_fields)?;
     Ok(message)

@@ -15,7 +15,7 @@ pub fn pin(core: usize) -> io::Result<()> {
 }
 
 /// Runs `start` pinned to `core`, so that the process it spawns inherits that core, and then restores the thread's affinity.
-pub fn started_on<T>(core: Option<usize>, start: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+pub fn with_affinity<T>(core: Option<usize>, start: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let Some(core) = core else {
         return start();
     };
@@ -29,7 +29,7 @@ pub fn started_on<T>(core: Option<usize>, start: impl FnOnce() -> io::Result<T>)
 /// Switches the calling thread, and threads that it starts later, to `SCHED_IDLE`, so that any other thread preempts them.
 ///
 /// Nice 19 is not enough, because such a thread finishes its time slice first, and that delay would be measured as server latency.
-pub fn give_way() {
+pub fn set_idle_priority() {
     // SAFETY: an all-zero `sched_param` is valid, outlives the call, and is only read. A failure is ignored, because it can only increase measured latencies.
     unsafe {
         let param: libc::sched_param = std::mem::zeroed();
@@ -43,12 +43,12 @@ pub fn give_way() {
 /// Fails if `/dev/cpu_dma_latency` does not exist or the caller is not root.
 pub fn keep_awake() -> io::Result<File> {
     const DEVICE: &str = "/dev/cpu_dma_latency";
-    const MICROSECONDS_TO_WAKE: i32 = 0;
-    let ask = || {
+    const MAX_WAKE_LATENCY_US: i32 = 0;
+    let request_qos = || {
         let mut device = File::options().write(true).open(DEVICE)?;
-        device.write_all(&MICROSECONDS_TO_WAKE.to_ne_bytes()).map(|()| device)
+        device.write_all(&MAX_WAKE_LATENCY_US.to_ne_bytes()).map(|()| device)
     };
-    ask().map_err(|e| io::Error::new(e.kind(), format!("{DEVICE}: {e}; run as root, or without --awake")))
+    request_qos().map_err(|e| io::Error::new(e.kind(), format!("{DEVICE}: {e}; run as root, or without --awake")))
 }
 
 /// Raises the open file limit to the hard limit, which runs with 16,000 connections need.
@@ -64,9 +64,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_child_inherits_the_core_and_the_parent_gets_its_own_back() {
+    fn child_inherits_core_and_parent_affinity_is_restored() {
         let before = sched_getaffinity(None).map(|set| set.count()).unwrap_or_default();
-        let output = started_on(Some(0), || std::process::Command::new("cat").arg("/proc/self/status").output());
+        let output = with_affinity(Some(0), || std::process::Command::new("cat").arg("/proc/self/status").output());
         let status = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
         assert!(status.lines().any(|line| line == "Cpus_allowed_list:\t0"), "{status}");
         assert_eq!(sched_getaffinity(None).map(|set| set.count()).unwrap_or_default(), before);

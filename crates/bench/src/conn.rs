@@ -5,7 +5,7 @@
 //! ```
 //! Calls in flight on a broken connection fail. Later calls use the other endpoints, or wait for one to come back. Background tasks reconnect, so the only cost per call is a check of the pool's version.
 
-use crate::wire::{Duplex, Failure, Line, Rpc, Target, address, frame, single};
+use crate::wire::{Duplex, Failure, Channel, Rpc, Target, address, frame, receive_unary};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 
 /// How long a call waits when no endpoint is reachable. A server that restarts with a large database may need most of this time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Initial delay before redialing an unreachable endpoint. It doubles up to `REDIAL_MAX`.
 const REDIAL: Duration = Duration::from_millis(250);
 const REDIAL_MAX: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ const REDIAL_MAX: Duration = Duration::from_secs(2);
 pub struct Conn {
     pool: Rc<Pool>,
     /// Cached copy of the pool's connections as of `version`.
-    lines: Vec<Line>,
+    channels: Vec<Channel>,
     version: u64,
 }
 
@@ -45,11 +45,11 @@ impl Conn {
         tokio::select! {
             biased;
             () = pool.connected() => {}
-            failure = pool.refused() => return Err(failure),
+            failure = pool.all_dials_failed() => return Err(failure),
         }
-        let conn = Conn { pool, lines: Vec::new(), version: 0 };
+        let conn = Conn { pool, channels: Vec::new(), version: 0 };
         if !target.sync_interval.is_zero() {
-            tokio::task::spawn_local(follow_members(conn.clone(), target.sync_interval));
+            tokio::task::spawn_local(auto_sync(conn.clone(), target.sync_interval));
         }
         Ok(conn)
     }
@@ -59,14 +59,14 @@ impl Conn {
         let mut conns = Vec::with_capacity(count);
         for number in 0..count {
             let conn = Conn::open(target).await?;
-            conn.pool.turn.set(number % target.addresses.len().max(1));
+            conn.pool.last_used.set(number % target.addresses.len().max(1));
             conns.push(conn);
         }
         Ok(conns)
     }
 
     /// Returns whether only one connection has ever been used, in which case response revisions must not decrease.
-    pub fn is_steady(&self) -> bool {
+    pub fn has_single_channel(&self) -> bool {
         self.pool.dialed.get() <= 1
     }
 
@@ -77,18 +77,18 @@ impl Conn {
         }
         match self.attempt(rpc, framed.clone()).await {
             // Box the login future, so that it does not enlarge the future of every call.
-            Err(refused) if Box::pin(self.logs_in_after(&refused)).await => self.attempt(rpc, framed).await,
-            answer => answer,
+            Err(failure) if Box::pin(self.reauthenticate(&failure)).await => self.attempt(rpc, framed).await,
+            response => response,
         }
     }
 
     async fn attempt(&mut self, rpc: Rpc, framed: Bytes) -> Result<Bytes, Failure> {
-        single(self.ask(rpc, framed).await?).await
+        receive_unary(self.send_request(rpc, framed).await?).await
     }
 
     /// Starts a call, sends its only request message, and returns the pending response.
-    pub async fn ask(&mut self, rpc: Rpc, framed: Bytes) -> Result<h2::client::ResponseFuture, Failure> {
-        let (response, mut body) = self.next_line().await?.start(rpc)?;
+    pub async fn send_request(&mut self, rpc: Rpc, framed: Bytes) -> Result<h2::client::ResponseFuture, Failure> {
+        let (response, mut body) = self.next_channel().await?.start(rpc)?;
         body.send_data(framed, true)?;
         Ok(response)
     }
@@ -100,30 +100,30 @@ impl Conn {
 
     /// Opens a bidirectional streaming call.
     pub async fn stream(&mut self, rpc: Rpc) -> Result<Duplex, Failure> {
-        Ok(Duplex::of(self.next_line().await?.start(rpc)?))
+        Ok(Duplex::new(self.next_channel().await?.start(rpc)?))
     }
 
     /// Returns the next connection in round-robin order, once it can accept another stream.
-    async fn next_line(&mut self) -> Result<&mut Line, Failure> {
+    async fn next_channel(&mut self) -> Result<&mut Channel, Failure> {
         loop {
             if self.version != self.pool.version.get() {
-                self.take_lines().await?;
+                self.refresh_channels().await?;
             }
-            let next = self.pool.turn.get() + 1;
-            let turn = if next < self.lines.len() { next } else { 0 };
-            self.pool.turn.set(turn);
-            match self.lines[turn].ready().await {
-                Ok(()) => return Ok(&mut self.lines[turn]),
-                Err(_) => self.pool.replace(&self.lines[turn]),
+            let next = self.pool.last_used.get() + 1;
+            let index = if next < self.channels.len() { next } else { 0 };
+            self.pool.last_used.set(index);
+            match self.channels[index].ready().await {
+                Ok(()) => return Ok(&mut self.channels[index]),
+                Err(_) => self.pool.replace(&self.channels[index]),
             }
         }
     }
 
-    async fn take_lines(&mut self) -> Result<(), Failure> {
-        if tokio::time::timeout(PATIENCE, self.pool.connected()).await.is_err() {
-            return Err(Failure::Lost(self.pool.refusal().to_string()));
+    async fn refresh_channels(&mut self) -> Result<(), Failure> {
+        if tokio::time::timeout(RECONNECT_TIMEOUT, self.pool.connected()).await.is_err() {
+            return Err(Failure::Unreachable(self.pool.first_dial_error().to_string()));
         }
-        self.lines.clone_from(&self.pool.lines.borrow());
+        self.channels.clone_from(&self.pool.channels.borrow());
         self.version = self.pool.version.get();
         Ok(())
     }
@@ -135,47 +135,47 @@ impl Conn {
         };
         let request = pb::AuthenticateRequest { name: login.name, password: login.password };
         match self.attempt(Rpc::Authenticate, frame(&request)).await {
-            Err(refused) if refused.says("etcdserver: authentication is not enabled") => Ok(None),
-            answer => decode::<pb::AuthenticateResponse>(answer?).map(|answer| Some(answer.token)),
+            Err(failure) if failure.has_message("etcdserver: authentication is not enabled") => Ok(None),
+            response => decode::<pb::AuthenticateResponse>(response?).map(|response| Some(response.token)),
         }
     }
 
     /// Authenticates and attaches the new token to all later requests.
     pub async fn log_in(&mut self) -> Result<(), Failure> {
         let token = self.token().await?;
-        self.pool.carry(token)
+        self.pool.set_token(token)
     }
 
     /// Logs in again if `failure` is an auth token error. Returns whether the call should be retried.
-    pub async fn logs_in_after(&mut self, refused: &Failure) -> bool {
-        const REFUSALS: [&str; 3] = [
+    pub async fn reauthenticate(&mut self, failure: &Failure) -> bool {
+        const TOKEN_ERRORS: [&str; 3] = [
             "etcdserver: invalid auth token",
             "etcdserver: revision of auth store is old",
             "etcdserver: user name is empty",
         ];
-        if self.pool.target.login.is_none() || !REFUSALS.iter().any(|text| refused.says(text)) {
+        if self.pool.target.login.is_none() || !TOKEN_ERRORS.iter().any(|text| failure.has_message(text)) {
             return false;
         }
         let pool = self.pool.clone();
-        let _one_at_a_time = pool.logins.lock().await;
+        let _login_guard = pool.login_lock.lock().await;
         // Skip the login if the pool version changed, because another worker has already refreshed the token.
         self.version != pool.version.get() || self.log_in().await.is_ok()
     }
 }
 
-fn decode<A: Message + Default>(answer: Bytes) -> Result<A, Failure> {
-    A::decode(answer).map_err(|error| Failure::Wrong(error.to_string()))
+fn decode<A: Message + Default>(response: Bytes) -> Result<A, Failure> {
+    A::decode(response).map_err(|error| Failure::InvalidResponse(error.to_string()))
 }
 
 /// Periodically updates the endpoints from the cluster's member list (`--auto-sync-interval`).
-async fn follow_members(mut conn: Conn, interval: Duration) {
+async fn auto_sync(mut conn: Conn, interval: Duration) {
     loop {
         tokio::time::sleep(interval).await;
         let request = pb::MemberListRequest { linearizable: true };
-        let answer: Result<pb::MemberListResponse, Failure> = conn.call(Rpc::MemberList, &request).await;
+        let response: Result<pb::MemberListResponse, Failure> = conn.call(Rpc::MemberList, &request).await;
         // Keep the previous endpoints if MemberList fails.
-        if let Ok(list) = answer {
-            conn.pool.follow(endpoints(&list.members));
+        if let Ok(list) = response {
+            conn.pool.set_endpoints(endpoints(&list.members));
         }
     }
 }
@@ -191,15 +191,15 @@ struct Pool {
     target: Target,
     /// The endpoints that are connected or being dialed.
     addresses: RefCell<Vec<String>>,
-    lines: RefCell<Vec<Line>>,
+    channels: RefCell<Vec<Channel>>,
     /// The latest dial error of each unreachable endpoint.
-    refusals: RefCell<BTreeMap<String, Failure>>,
+    dial_errors: RefCell<BTreeMap<String, Failure>>,
     token: RefCell<Option<String>>,
-    logins: Mutex<()>,
+    login_lock: Mutex<()>,
     /// Incremented whenever `channels` changes.
     version: Cell<u64>,
     /// Index of the connection used for the previous call.
-    turn: Cell<usize>,
+    last_used: Cell<usize>,
     /// Number of connections established so far.
     dialed: Cell<u64>,
     changed: Notify,
@@ -210,12 +210,12 @@ impl Pool {
         Pool {
             target: target.clone(),
             addresses: RefCell::new(target.addresses.clone()),
-            lines: RefCell::default(),
-            refusals: RefCell::default(),
+            channels: RefCell::default(),
+            dial_errors: RefCell::default(),
             token: RefCell::new(target.token.clone()),
-            logins: Mutex::default(),
+            login_lock: Mutex::default(),
             version: Cell::new(0),
-            turn: Cell::new(0),
+            last_used: Cell::new(0),
             dialed: Cell::new(0),
             changed: Notify::new(),
         }
@@ -223,21 +223,21 @@ impl Pool {
 
     /// Waits until at least one endpoint is connected.
     async fn connected(&self) {
-        while self.lines.borrow().is_empty() {
+        while self.channels.borrow().is_empty() {
             self.changed.notified().await;
         }
     }
 
     /// Waits until dialing has failed for every endpoint, and returns one of the errors.
-    async fn refused(&self) -> Failure {
-        while !self.addresses.borrow().iter().all(|address| self.refusals.borrow().contains_key(address)) {
+    async fn all_dials_failed(&self) -> Failure {
+        while !self.addresses.borrow().iter().all(|address| self.dial_errors.borrow().contains_key(address)) {
             self.changed.notified().await;
         }
-        self.refusal()
+        self.first_dial_error()
     }
 
-    fn refusal(&self) -> Failure {
-        let first = self.refusals.borrow().values().next().cloned();
+    fn first_dial_error(&self) -> Failure {
+        let first = self.dial_errors.borrow().values().next().cloned();
         first.unwrap_or_else(|| Failure::Transport("no endpoint".to_owned()))
     }
 
@@ -245,71 +245,71 @@ impl Pool {
     fn dial(self: &Rc<Pool>, address: &str) {
         let (pool, address) = (self.clone(), address.to_owned());
         tokio::task::spawn_local(async move {
-            let mut pause = REDIAL;
-            while pool.wants(&address) {
+            let mut backoff = REDIAL;
+            while pool.has_endpoint(&address) {
                 let token = pool.token.borrow().clone();
-                match Line::dial(&pool.target, &address, token.as_deref()).await {
-                    Ok(mut line) => match line.carry(pool.token.borrow().as_deref()) {
+                match Channel::dial(&pool.target, &address, token.as_deref()).await {
+                    Ok(mut channel) => match channel.set_token(pool.token.borrow().as_deref()) {
                         // The token was set again, because a worker may have logged in during the dial.
-                        Ok(()) => return pool.add(line),
-                        Err(failure) => pool.refusals.borrow_mut().insert(address.clone(), failure),
+                        Ok(()) => return pool.add(channel),
+                        Err(failure) => pool.dial_errors.borrow_mut().insert(address.clone(), failure),
                     },
-                    Err(failure) => pool.refusals.borrow_mut().insert(address.clone(), failure),
+                    Err(failure) => pool.dial_errors.borrow_mut().insert(address.clone(), failure),
                 };
                 pool.changed.notify_waiters();
-                tokio::time::sleep(pause).await;
-                pause = REDIAL_MAX.min(2 * pause);
+                tokio::time::sleep(backoff).await;
+                backoff = REDIAL_MAX.min(2 * backoff);
             }
         });
     }
 
     /// Returns whether `address` is still an endpoint. The member list may change during a dial.
-    fn wants(&self, address: &str) -> bool {
+    fn has_endpoint(&self, address: &str) -> bool {
         self.addresses.borrow().iter().any(|wanted| wanted == address)
     }
 
-    fn add(&self, line: Line) {
-        if !self.wants(line.address()) {
+    fn add(&self, channel: Channel) {
+        if !self.has_endpoint(channel.address()) {
             return;
         }
-        self.refusals.borrow_mut().remove(line.address());
-        self.lines.borrow_mut().push(line);
+        self.dial_errors.borrow_mut().remove(channel.address());
+        self.channels.borrow_mut().push(channel);
         self.dialed.set(self.dialed.get() + 1);
-        self.change();
+        self.notify_changed();
     }
 
     /// Increments the pool version, so that handles refresh their cached connections.
-    fn change(&self) {
+    fn notify_changed(&self) {
         self.version.set(self.version.get() + 1);
         self.changed.notify_waiters();
     }
 
     /// Removes a broken connection and redials its endpoint, unless another worker has already done so.
-    fn replace(self: &Rc<Pool>, broken: &Line) {
-        let found = self.lines.borrow().iter().position(|line| line.is(broken));
-        if let Some(place) = found {
-            self.lines.borrow_mut().remove(place);
-            self.change();
+    fn replace(self: &Rc<Pool>, broken: &Channel) {
+        let found = self.channels.borrow().iter().position(|channel| channel.same_connection(broken));
+        if let Some(index) = found {
+            self.channels.borrow_mut().remove(index);
+            self.notify_changed();
             self.dial(broken.address());
         }
     }
 
-    fn carry(&self, token: Option<String>) -> Result<(), Failure> {
-        self.lines.borrow_mut().iter_mut().try_for_each(|line| line.carry(token.as_deref()))?;
+    fn set_token(&self, token: Option<String>) -> Result<(), Failure> {
+        self.channels.borrow_mut().iter_mut().try_for_each(|channel| channel.set_token(token.as_deref()))?;
         self.token.replace(token);
-        self.change();
+        self.notify_changed();
         Ok(())
     }
 
     /// Replaces the endpoint list, dropping connections to removed endpoints and dialing new ones.
-    fn follow(self: &Rc<Pool>, addresses: Vec<String>) {
+    fn set_endpoints(self: &Rc<Pool>, addresses: Vec<String>) {
         let before = self.addresses.replace(addresses.clone());
         if addresses == before {
             return;
         }
-        self.lines.borrow_mut().retain(|line| self.wants(line.address()));
-        self.refusals.borrow_mut().retain(|address, _| addresses.contains(address));
-        self.change();
+        self.channels.borrow_mut().retain(|channel| self.has_endpoint(channel.address()));
+        self.dial_errors.borrow_mut().retain(|address, _| addresses.contains(address));
+        self.notify_changed();
         addresses.iter().filter(|address| !before.contains(address)).for_each(|address| self.dial(address));
     }
 }
@@ -319,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_endpoints_of_members_that_serve_are_followed() {
+    fn endpoints_exclude_learners_and_unstarted_members() {
         let member = |name: &str, is_learner, urls: &[&str]| pb::Member {
             name: name.to_owned(),
             is_learner,

@@ -13,7 +13,7 @@ use tokio::task::LocalSet;
 /// Timeout for one call. Compacting a million revisions or defragmenting can take minutes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Interval for polling a server that is starting.
-const READY_CHECK: Duration = Duration::from_millis(2);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A blocking client that owns its Tokio runtime.
 pub struct Control {
@@ -41,15 +41,15 @@ impl Control {
     pub fn call<Q: Message, A: Message + Default>(&mut self, rpc: Rpc, request: &Q) -> Result<A, Failure> {
         let Control { runtime, local, conn } = self;
         let call = async { tokio::time::timeout(CALL_TIMEOUT, conn.call(rpc, request)).await };
-        let late = |_| Failure::Transport(format!("no response within {CALL_TIMEOUT:?}"));
-        runtime.block_on(local.run_until(call)).map_err(late)?
+        let timed_out = |_| Failure::Transport(format!("no response within {CALL_TIMEOUT:?}"));
+        runtime.block_on(local.run_until(call)).map_err(timed_out)?
     }
 
     /// Returns the current revision, using a linearizable read.
     pub fn revision(&mut self) -> Result<i64, Failure> {
         let request = pb::RangeRequest { key: "foo".into(), count_only: true, ..pb::RangeRequest::default() };
-        let answer: pb::RangeResponse = self.call(Rpc::Range, &request)?;
-        Ok(answer.header.map_or(0, |header| header.revision))
+        let response: pb::RangeResponse = self.call(Rpc::Range, &request)?;
+        Ok(response.header.map_or(0, |header| header.revision))
     }
 
     /// Compacts the history up to `revision`. If `physical` is set, waits until the old revisions are removed from disk.
@@ -71,8 +71,8 @@ impl Control {
     /// Returns the total number of keys.
     pub fn count(&mut self) -> Result<i64, Failure> {
         let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..pb::RangeRequest::default() };
-        let answer: pb::RangeResponse = self.call(Rpc::Range, &pb::RangeRequest { count_only: true, ..all })?;
-        Ok(answer.count)
+        let response: pb::RangeResponse = self.call(Rpc::Range, &pb::RangeRequest { count_only: true, ..all })?;
+        Ok(response.count)
     }
 }
 
@@ -80,16 +80,16 @@ impl Control {
 pub fn first_read(
     target: &Target,
     since: Instant,
-    patience: Duration,
+    timeout: Duration,
     mut alive: impl FnMut() -> bool,
 ) -> Result<Duration, Failure> {
     loop {
-        let answer = Control::open(target).and_then(|mut control| control.revision());
-        match answer {
+        let response = Control::open(target).and_then(|mut control| control.revision());
+        match response {
             Ok(_) => return Ok(since.elapsed()),
-            Err(error) if since.elapsed() > patience => return Err(error),
+            Err(error) if since.elapsed() > timeout => return Err(error),
             Err(error) if !alive() => return Err(Failure::Transport(format!("the server exited: {error}"))),
-            Err(_) => std::thread::sleep(READY_CHECK),
+            Err(_) => std::thread::sleep(READY_POLL_INTERVAL),
         }
     }
 }

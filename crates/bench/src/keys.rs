@@ -61,7 +61,7 @@ pub struct Random(u64);
 
 impl Random {
     /// Creates a randomly seeded generator, so that workers, runs and processes all use different sequences.
-    pub fn own() -> Random {
+    pub fn from_entropy() -> Random {
         use std::hash::{BuildHasher as _, Hasher as _, RandomState};
         Random::new(RandomState::new().build_hasher().finish())
     }
@@ -72,7 +72,7 @@ impl Random {
     }
 
     /// Returns the next random 64-bit number.
-    pub fn draw(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -82,19 +82,19 @@ impl Random {
 
     /// Returns a random number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        ((u128::from(self.draw()) * u128::from(bound)) >> 64) as u64
+        ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
     /// Returns a random number in `[0, 1)`.
     pub fn unit(&mut self) -> f64 {
-        (self.draw() >> 11) as f64 / (1u64 << 53) as f64
+        (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 
     /// Returns `len` random bytes.
     pub fn bytes(&mut self, len: usize) -> Bytes {
         let mut bytes = Vec::with_capacity(len + 8);
         while bytes.len() < len {
-            bytes.extend_from_slice(&self.draw().to_le_bytes());
+            bytes.extend_from_slice(&self.next_u64().to_le_bytes());
         }
         bytes.truncate(len);
         bytes.into()
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_a_longer_varint_stay_in_a_reused_buffer() {
+    fn reused_buffer_keeps_bytes_of_longer_varint() {
         let mut reused = KeyEncoder::reusing(4);
         reused.key(99_999);
         assert_eq!(reused.key(1), Some(&[2, 0x9a, 0x0c, 0][..]));
@@ -131,13 +131,13 @@ mod tests {
     }
 
     #[test]
-    fn a_key_too_short_for_its_number_is_refused() {
+    fn rejects_number_too_large_for_key_size() {
         assert_eq!(KeyEncoder::fresh(1).key(64), None);
         assert!(fits(1, 64) && !fits(1, 65) && fits(3, 1 << 20) && !fits(3, (1 << 20) + 1));
     }
 
     #[test]
-    fn random_numbers_stay_below_their_bound_and_repeat_with_their_seed() {
+    fn random_numbers_are_bounded_and_reproducible() {
         let (mut one, mut two) = (Random::new(7), Random::new(7));
         for bound in 1..1000 {
             let drawn = one.below(bound);

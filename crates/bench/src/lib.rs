@@ -17,7 +17,7 @@
 macro_rules! out {
     ($($arguments:tt)*) => {
         if cobra::print(format!($($arguments)*)).is_err() {
-            cobra::tell("Error: cannot write to standard output");
+            cobra::eprint_line("Error: cannot write to standard output");
             std::process::exit(1);
         }
     };
@@ -30,12 +30,12 @@ macro_rules! outln {
 
 /// Like `eprint!`, but terminates the process with SIGPIPE on a closed pipe.
 macro_rules! err {
-    ($($arguments:tt)*) => { cobra::tell_bare(format!($($arguments)*)) };
+    ($($arguments:tt)*) => { cobra::eprint(format!($($arguments)*)) };
 }
 
 /// Like `eprintln!`, but handles write errors as `err!` does.
 macro_rules! errln {
-    ($($arguments:tt)*) => { cobra::tell(format!($($arguments)*)) };
+    ($($arguments:tt)*) => { cobra::eprint_line(format!($($arguments)*)) };
 }
 
 pub mod affinity;
@@ -44,7 +44,7 @@ pub mod compare;
 pub mod conn;
 pub mod control;
 pub mod floors;
-pub mod given;
+pub mod args;
 pub mod keys;
 pub mod number;
 pub mod pacer;

@@ -12,11 +12,11 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 static ALLOCATOR_OPTIONS: &[u8; 63] = b"background_thread:false,dirty_decay_ms:-1,oversize_threshold:0\0";
 
 fn main() -> ExitCode {
-    let words: Result<Vec<String>, _> = std::env::args_os().skip(1).map(std::ffi::OsString::into_string).collect();
-    match words {
-        Ok(words) => bench::commands::run(&words),
-        Err(word) => {
-            cobra::tell(format!("Error: argument {word:?} is not UTF-8"));
+    let args: Result<Vec<String>, _> = std::env::args_os().skip(1).map(std::ffi::OsString::into_string).collect();
+    match args {
+        Ok(args) => bench::commands::run(&args),
+        Err(arg) => {
+            cobra::eprint_line(format!("Error: argument {arg:?} is not UTF-8"));
             ExitCode::from(255)
         }
     }

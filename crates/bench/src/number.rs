@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn floats_are_printed_as_go_prints_them() {
+    fn floats_match_go_formatting() {
         assert_eq!(float(0.00123456, false), "0.0012");
         assert_eq!(float(2960.30081, false), "2960.3008");
         let table: [(f64, &str); 7] = [

@@ -26,9 +26,9 @@ pub enum Pace {
     /// No rate limit. Each worker sends its next request as soon as it has a response.
     Unlimited,
     /// A token bucket that allows `rate` requests per second and bursts of `burst`. Latency is measured from the actual send time.
-    Bucket { rate: f64, burst: u64 },
+    TokenBucket { rate: f64, burst: u64 },
     /// Exactly `rate` requests per second. Latency is measured from the scheduled send time.
-    Open { rate: f64 },
+    OpenLoop { rate: f64 },
 }
 
 impl Pace {
@@ -37,15 +37,15 @@ impl Pace {
         let share = |rate: f64| rate / threads.max(1) as f64;
         match self {
             Pace::Unlimited => Pace::Unlimited,
-            Pace::Bucket { rate, burst } => Pace::Bucket { rate: share(rate), burst },
-            Pace::Open { rate } => Pace::Open { rate: share(rate) },
+            Pace::TokenBucket { rate, burst } => Pace::TokenBucket { rate: share(rate), burst },
+            Pace::OpenLoop { rate } => Pace::OpenLoop { rate: share(rate) },
         }
     }
 
     fn rate(self) -> Option<f64> {
         match self {
             Pace::Unlimited => None,
-            Pace::Bucket { rate, .. } | Pace::Open { rate } => Some(rate),
+            Pace::TokenBucket { rate, .. } | Pace::OpenLoop { rate } => Some(rate),
         }
     }
 }
@@ -55,30 +55,30 @@ impl Pace {
 pub struct Pacer {
     pace: Pace,
     start: Instant,
-    turns: Semaphore,
+    permits: Semaphore,
     taken: Cell<u64>,
-    given: Cell<u64>,
+    granted: Cell<u64>,
 }
 
 impl Pacer {
     /// Creates a pacer whose first request is due at `start`.
     pub fn new(pace: Pace, start: Instant) -> Pacer {
         // The token bucket starts full, as with Go's `rate.NewLimiter`. The first tick adds its last token.
-        let given = if let Pace::Bucket { burst, .. } = pace { burst.saturating_sub(1) } else { 0 };
-        let turns = Semaphore::new(given as usize);
-        Pacer { pace, start, turns, taken: Cell::new(0), given: Cell::new(given) }
+        let granted = if let Pace::TokenBucket { burst, .. } = pace { burst.saturating_sub(1) } else { 0 };
+        let permits = Semaphore::new(granted as usize);
+        Pacer { pace, start, permits, taken: Cell::new(0), granted: Cell::new(granted) }
     }
 
     /// Waits for a send permit and returns the instant from which latency is measured. Returns `None` when the run is over.
-    pub async fn turn(&self) -> Option<Instant> {
+    pub async fn acquire(&self) -> Option<Instant> {
         if self.pace == Pace::Unlimited {
-            return (!self.turns.is_closed()).then(Instant::now);
+            return (!self.permits.is_closed()).then(Instant::now);
         }
-        self.turns.acquire().await.ok()?.forget();
+        self.permits.acquire().await.ok()?.forget();
         let number = self.taken.get();
         self.taken.set(number + 1);
         Some(match self.pace {
-            Pace::Open { .. } => self.due(number),
+            Pace::OpenLoop { .. } => self.due(number),
             _ => Instant::now(),
         })
     }
@@ -92,10 +92,10 @@ impl Pacer {
     }
 
     /// Releases permits until `end`, or forever if it is `None`. Must be polled concurrently with the workers.
-    pub async fn tick(&self, alarm: &mut Alarm, end: Option<Instant>) {
+    pub async fn tick(&self, timer: &mut PreciseTimer, end: Option<Instant>) {
         let Some(rate) = self.pace.rate() else {
             if let Some(end) = end {
-                alarm.sleep_until(end).await;
+                timer.sleep_until(end).await;
                 self.close();
             }
             return std::future::pending().await;
@@ -105,15 +105,15 @@ impl Pacer {
         loop {
             if let Some(end) = end.filter(|end| next >= *end) {
                 // Give a waiting worker time to take the bucket's last permit before the semaphore closes.
-                if let Pace::Bucket { .. } = self.pace {
-                    alarm.sleep_until(end).await;
+                if let Pace::TokenBucket { .. } = self.pace {
+                    timer.sleep_until(end).await;
                 }
                 self.finish().await;
                 return std::future::pending().await;
             }
-            alarm.sleep_until(next).await;
+            timer.sleep_until(next).await;
             next = match self.pace {
-                Pace::Bucket { burst, .. } => self.refill(next, interval, burst),
+                Pace::TokenBucket { burst, .. } => self.refill(next, interval, burst),
                 _ => self.release_due(end),
             };
         }
@@ -123,13 +123,13 @@ impl Pacer {
     fn release_due(&self, end: Option<Instant>) -> Instant {
         let now = Instant::now();
         let mut released = 0;
-        let mut next = self.due(self.given.get());
+        let mut next = self.due(self.granted.get());
         while next <= now && end.is_none_or(|end| next < end) && released < GRANT_MAX {
             released += 1;
-            next = self.due(self.given.get() + released);
+            next = self.due(self.granted.get() + released);
         }
-        self.given.set(self.given.get() + released);
-        self.turns.add_permits(released as usize);
+        self.granted.set(self.granted.get() + released);
+        self.permits.add_permits(released as usize);
         next
     }
 
@@ -138,9 +138,9 @@ impl Pacer {
         let mut next = due;
         let now = Instant::now();
         while next <= now {
-            if (self.turns.available_permits() as u64) < burst {
-                self.turns.add_permits(1);
-                self.given.set(self.given.get() + 1);
+            if (self.permits.available_permits() as u64) < burst {
+                self.permits.add_permits(1);
+                self.granted.set(self.granted.get() + 1);
                 next += interval;
             } else {
                 next = now + interval;
@@ -151,7 +151,7 @@ impl Pacer {
 
     /// Stops issuing permits immediately.
     pub fn close(&self) {
-        self.turns.close();
+        self.permits.close();
     }
 
     /// Waits until all requests that are already due have been sent, however late, and then stops issuing permits.
@@ -165,7 +165,7 @@ impl Pacer {
     /// Returns the number of open-loop requests that are due but not yet sent.
     pub fn backlog(&self) -> u64 {
         match self.pace {
-            Pace::Open { .. } => self.given.get().saturating_sub(self.taken.get()),
+            Pace::OpenLoop { .. } => self.granted.get().saturating_sub(self.taken.get()),
             _ => 0,
         }
     }
@@ -173,26 +173,26 @@ impl Pacer {
 
 /// A timer that can have a finer resolution than Tokio's 1 ms.
 #[derive(Debug)]
-pub enum Alarm {
+pub enum PreciseTimer {
     /// Tokio's timer, for tests that use paused time.
     Tokio,
     /// A Linux timerfd.
-    Timer(AsyncFd<OwnedFd>),
+    TimerFd(AsyncFd<OwnedFd>),
 }
 
-impl Alarm {
+impl PreciseTimer {
     /// Creates a timerfd and registers it with the current runtime.
-    pub fn precise() -> io::Result<Alarm> {
+    pub fn timerfd() -> io::Result<PreciseTimer> {
         let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
         let fd = rustix::time::timerfd_create(TimerfdClockId::Monotonic, flags)?;
         #[expect(deprecated, reason = "its replacement is unsafe; an OwnedFd stays open as long as it is owned here")]
         let fd = AsyncFd::new(fd)?;
-        Ok(Alarm::Timer(fd))
+        Ok(PreciseTimer::TimerFd(fd))
     }
 
     /// Sleeps until `when`, or only yields if that time has passed.
     pub async fn sleep_until(&mut self, when: Instant) {
-        let Alarm::Timer(fd) = self else {
+        let PreciseTimer::TimerFd(fd) = self else {
             return tokio::time::sleep_until(when).await;
         };
         let wait = when.saturating_duration_since(Instant::now());
@@ -225,62 +225,62 @@ mod tests {
     use std::rc::Rc;
     use tokio::task::LocalSet;
 
-    async fn turns_of(pace: Pace, run: Duration, service: Duration) -> Vec<(Duration, Duration)> {
+    async fn collect_permits(pace: Pace, run: Duration, service: Duration) -> Vec<(Duration, Duration)> {
         let start = Instant::now();
         let pacer = Rc::new(Pacer::new(pace, start));
         let ticker = pacer.clone();
-        let tick = tokio::task::spawn_local(async move { ticker.tick(&mut Alarm::Tokio, Some(start + run)).await });
-        let mut turns = Vec::new();
-        while let Ok(Some(from)) = tokio::time::timeout(Duration::from_secs(60), pacer.turn()).await {
-            turns.push((from - start, Instant::now() - start));
+        let tick = tokio::task::spawn_local(async move { ticker.tick(&mut PreciseTimer::Tokio, Some(start + run)).await });
+        let mut permits = Vec::new();
+        while let Ok(Some(origin)) = tokio::time::timeout(Duration::from_secs(60), pacer.acquire()).await {
+            permits.push((origin - start, Instant::now() - start));
             tokio::time::sleep(service).await;
         }
         tick.abort();
-        turns
+        permits
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_open_loop_counts_from_when_a_request_was_due() {
+    async fn open_loop_measures_from_due_time() {
         // One worker that needs 30 ms per request cannot keep up with 100 per second. The measured latency must include that delay.
         let ms = Duration::from_millis;
-        let run = turns_of(Pace::Open { rate: 100.0 }, ms(500), ms(30));
-        let turns = LocalSet::new().run_until(run).await;
-        assert_eq!(turns.len(), 50, "every due request should be sent");
-        for (number, (due, sent)) in turns.iter().enumerate() {
+        let run = collect_permits(Pace::OpenLoop { rate: 100.0 }, ms(500), ms(30));
+        let permits = LocalSet::new().run_until(run).await;
+        assert_eq!(permits.len(), 50, "every due request should be sent");
+        for (number, (due, sent)) in permits.iter().enumerate() {
             assert_eq!(*due, ms(10) * number as u32);
             assert_eq!(*sent, ms(30) * number as u32);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_open_loop_on_time_sends_when_due() {
+    async fn open_loop_sends_on_schedule() {
         let ms = Duration::from_millis;
-        let turns = LocalSet::new().run_until(turns_of(Pace::Open { rate: 100.0 }, ms(100), ms(1))).await;
-        assert_eq!(turns.len(), 10);
-        assert!(turns.iter().all(|(due, sent)| due == sent), "{turns:?}");
+        let permits = LocalSet::new().run_until(collect_permits(Pace::OpenLoop { rate: 100.0 }, ms(100), ms(1))).await;
+        assert_eq!(permits.len(), 10);
+        assert!(permits.iter().all(|(due, sent)| due == sent), "{permits:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_token_bucket_of_one_makes_up_for_nothing() {
+    async fn token_bucket_with_burst_one_does_not_catch_up() {
         let ms = Duration::from_millis;
-        let run = turns_of(Pace::Bucket { rate: 100.0, burst: 1 }, ms(300), ms(30));
-        let turns = LocalSet::new().run_until(run).await;
-        assert!((9..=11).contains(&turns.len()), "{turns:?}");
-        assert!(turns.iter().all(|(from, sent)| from == sent), "latency should be measured from the send time");
+        let run = collect_permits(Pace::TokenBucket { rate: 100.0, burst: 1 }, ms(300), ms(30));
+        let permits = LocalSet::new().run_until(run).await;
+        assert!((9..=11).contains(&permits.len()), "{permits:?}");
+        assert!(permits.iter().all(|(origin, sent)| origin == sent), "latency should be measured from the send time");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_token_bucket_is_full_at_the_start() {
+    async fn token_bucket_starts_full() {
         let ms = Duration::from_millis;
-        let run = turns_of(Pace::Bucket { rate: 100.0, burst: 5 }, ms(100), ms(1));
-        let turns = LocalSet::new().run_until(run).await;
-        let early = turns.iter().filter(|(_, sent)| *sent < ms(10)).count();
-        assert_eq!((early, turns.len()), (5, 5 + 9), "{turns:?}");
+        let run = collect_permits(Pace::TokenBucket { rate: 100.0, burst: 5 }, ms(100), ms(1));
+        let permits = LocalSet::new().run_until(run).await;
+        let early = permits.iter().filter(|(_, sent)| *sent < ms(10)).count();
+        assert_eq!((early, permits.len()), (5, 5 + 9), "{permits:?}");
     }
 
     #[test]
     fn threads_share_a_rate() {
-        assert_eq!(Pace::Open { rate: 100.0 }.shared_by(4), Pace::Open { rate: 25.0 });
+        assert_eq!(Pace::OpenLoop { rate: 100.0 }.shared_by(4), Pace::OpenLoop { rate: 25.0 });
         assert_eq!(Pace::Unlimited.shared_by(4), Pace::Unlimited);
     }
 }

@@ -8,10 +8,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Writes `EtcdAPI_benchmark_<operation>_<RFC 3339 time>.json` in `$ARTIFACTS` (default `_artifacts`) and returns its path.
 pub fn write(operation: &str, samples: &Samples) -> io::Result<PathBuf> {
-    let folder = std::env::var_os("ARTIFACTS").map_or_else(|| PathBuf::from("_artifacts"), PathBuf::from);
-    std::fs::create_dir_all(&folder)?;
+    let dir = std::env::var_os("ARTIFACTS").map_or_else(|| PathBuf::from("_artifacts"), PathBuf::from);
+    std::fs::create_dir_all(&dir)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let path = folder.join(format!("EtcdAPI_benchmark_{operation}_{}.json", rfc3339(now)));
+    let path = dir.join(format!("EtcdAPI_benchmark_{operation}_{}.json", rfc3339(now)));
     std::fs::write(&path, format!("{:#}", content(operation, samples)))?;
     Ok(path)
 }
@@ -51,7 +51,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn times_are_rfc_3339() {
+    fn formats_timestamps_as_rfc3339() {
         let table = [
             (0, "1970-01-01T00:00:00Z"),
             (951_782_400, "2000-02-29T00:00:00Z"),
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_stand_in_milliseconds_of_four_digits() {
+    fn percentiles_are_milliseconds_with_four_decimals() {
         let mut samples = Samples::default();
         (0..10).for_each(|_| samples.add(Duration::from_nanos(1_234_567)));
         let data = &content("put", &samples)["dataItems"][0];

@@ -21,13 +21,13 @@ impl Usage {
     pub fn of(pid: u32) -> io::Result<Usage> {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let wrong = || io::Error::new(io::ErrorKind::InvalidData, format!("failed to parse /proc/{pid}"));
-        let ticks = cpu_ticks(&stat).ok_or_else(wrong)?;
-        if has_ended(&stat) {
+        let malformed = || io::Error::new(io::ErrorKind::InvalidData, format!("failed to parse /proc/{pid}"));
+        let ticks = cpu_ticks(&stat).ok_or_else(malformed)?;
+        if has_exited(&stat) {
             return Err(io::Error::other(format!("process {pid} has exited")));
         }
-        let mut usage = memory(&status).ok_or_else(wrong)?;
-        usage.cpu = of_ticks(ticks);
+        let mut usage = memory(&status).ok_or_else(malformed)?;
+        usage.cpu = ticks_to_duration(ticks);
         Ok(usage)
     }
 
@@ -57,21 +57,21 @@ pub fn own_cpu() -> Duration {
 }
 
 /// Returns the total CPU steal time, during which the hypervisor ran other guests, or `None` if the kernel does not report it.
-pub fn stolen() -> Option<Duration> {
-    stolen_ticks(&std::fs::read_to_string("/proc/stat").ok()?).map(of_ticks)
+pub fn steal_time() -> Option<Duration> {
+    steal_ticks(&std::fs::read_to_string("/proc/stat").ok()?).map(ticks_to_duration)
 }
 
 /// Parses the steal time from `/proc/stat`. It is the eighth number on the `cpu` line (proc_stat(5)).
-fn stolen_ticks(stat: &str) -> Option<u64> {
+fn steal_ticks(stat: &str) -> Option<u64> {
     stat.lines().next()?.split_ascii_whitespace().nth(8)?.parse().ok()
 }
 
-fn of_ticks(ticks: u64) -> Duration {
+fn ticks_to_duration(ticks: u64) -> Duration {
     Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second().max(1) as f64)
 }
 
 /// Returns whether a `/proc/<pid>/stat` line describes a zombie or dead process.
-fn has_ended(stat: &str) -> bool {
+fn has_exited(stat: &str) -> bool {
     stat.rsplit_once(')').is_some_and(|(_, state)| state.trim_start().starts_with(['Z', 'X']))
 }
 
@@ -102,25 +102,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_ticks_are_found_behind_any_name() {
+    fn parses_cpu_ticks_with_any_command_name() {
         let fields = "S 1 2 3 4 5 6 7 8 9 10 150 50 0 0 20 0 9 0 100";
         for name in ["etcd", "a b", "x) S 9 9", "((", ""] {
             assert_eq!(cpu_ticks(&format!("77 ({name}) {fields}")), Some(200), "{name}");
-            assert!(!has_ended(&format!("77 ({name}) {fields}")) && has_ended(&format!("77 ({name}) Z 1 2")), "{name}");
+            assert!(!has_exited(&format!("77 ({name}) {fields}")) && has_exited(&format!("77 ({name}) Z 1 2")), "{name}");
         }
-        for wrong in ["", "77 (etcd", "77 (etcd) S 1 2", "77 (etcd) S 1 2 3 4 5 6 7 8 9 10 x 50"] {
-            assert_eq!(cpu_ticks(wrong), None, "{wrong}");
+        for malformed in ["", "77 (etcd", "77 (etcd) S 1 2", "77 (etcd) S 1 2 3 4 5 6 7 8 9 10 x 50"] {
+            assert_eq!(cpu_ticks(malformed), None, "{malformed}");
         }
     }
 
     #[test]
-    fn stolen_time_is_that_of_all_processors() {
-        assert_eq!(stolen_ticks("cpu  1 2 3 4 5 6 7 80 9 10\ncpu0 1 2 3 4 5 6 7 40 9 10\n"), Some(80));
-        assert_eq!(stolen_ticks("cpu  1 2 3 4\ncpu0 1 2 3 4\n"), None);
+    fn steal_time_is_summed_over_all_cpus() {
+        assert_eq!(steal_ticks("cpu  1 2 3 4 5 6 7 80 9 10\ncpu0 1 2 3 4 5 6 7 40 9 10\n"), Some(80));
+        assert_eq!(steal_ticks("cpu  1 2 3 4\ncpu0 1 2 3 4\n"), None);
     }
 
     #[test]
-    fn memory_is_read_line_by_line() {
+    fn parses_memory_fields() {
         let status = "Name:\tVmRSS\nVmHWM:\t  2048 kB\nVmRSS:\t  1024 kB\nRssAnon:\t     512 kB\nRssFile:\t 512 kB\n";
         let usage = memory(status).unwrap_or_default();
         assert_eq!((usage.rss_anon, usage.vm_rss, usage.vm_hwm), (512 << 10, 1 << 20, 2 << 20));
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_has_memory_and_time() {
+    fn reads_usage_of_current_process() {
         let usage = Usage::of(std::process::id()).unwrap_or_default();
         assert!(usage.vm_rss > 0 && usage.vm_hwm >= usage.vm_rss && usage.rss_anon > 0, "{usage:?}");
         assert!(own_cpu() > Duration::ZERO);

@@ -11,23 +11,23 @@ const WIDTH: usize = 40;
 const CLEAR: &str = "\r\x1b[K";
 
 /// Runs `load` while drawing a progress bar for `counter`, which `load` increments up to `total`.
-pub fn during<T>(total: Option<u64>, seen: &AtomicU64, load: impl FnOnce() -> T) -> T {
+pub fn with_bar<T>(total: Option<u64>, counter: &AtomicU64, load: impl FnOnce() -> T) -> T {
     if !std::io::stderr().is_terminal() {
         return load();
     }
     let (running, ended) = mpsc::channel();
     std::thread::scope(|scope| {
-        scope.spawn(move || draw(total, seen, &ended));
+        scope.spawn(move || draw(total, counter, &ended));
         let outcome = load();
         drop(running);
         outcome
     })
 }
 
-fn draw(total: Option<u64>, seen: &AtomicU64, ended: &Receiver<()>) {
+fn draw(total: Option<u64>, counter: &AtomicU64, ended: &Receiver<()>) {
     let start = Instant::now();
     while ended.recv_timeout(REDRAW) == Err(RecvTimeoutError::Timeout) {
-        let count = seen.load(Ordering::Relaxed);
+        let count = counter.load(Ordering::Relaxed);
         err!("{CLEAR}{}", line(count, total, count as f64 / start.elapsed().as_secs_f64()));
     }
     err!("{CLEAR}");
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bar_is_as_long_as_the_share_that_is_done() {
+    fn bar_length_is_proportional_to_progress() {
         let bar = |full: usize| "-".repeat(full) + &"_".repeat(40 - full);
         assert_eq!(line(250, Some(1000), 99.6), format!("250 / 1000 [{}] 25.00% 100 p/s", bar(10)));
         assert_eq!(line(1001, Some(1000), 1.0), format!("1000 / 1000 [{}] 100.00% 1 p/s", bar(40)));

@@ -14,31 +14,31 @@ const DELETE: u8 = 127;
 pub fn password() -> io::Result<String> {
     err!("Password: ");
     io::stderr().flush()?;
-    let hidden = Hidden::new();
-    let line = typed(io::stdin().lock());
-    if hidden.is_some() {
+    let echo_guard = NoEchoGuard::new();
+    let line = edit_line(io::stdin().lock());
+    if echo_guard.is_some() {
         err!("\n");
     }
     line
 }
 
 /// A guard that disables terminal echo until it is dropped.
-struct Hidden(Termios);
+struct NoEchoGuard(Termios);
 
-impl Hidden {
+impl NoEchoGuard {
     /// Disables echo. Returns `None` if stdin is not a terminal.
-    fn new() -> Option<Hidden> {
+    fn new() -> Option<NoEchoGuard> {
         let before = tcgetattr(io::stdin()).ok()?;
         let mut modes = before.clone();
         modes.local_modes.remove(LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG);
         modes.special_codes[SpecialCodeIndex::VMIN] = 1;
         modes.special_codes[SpecialCodeIndex::VTIME] = 0;
         tcsetattr(io::stdin(), OptionalActions::Flush, &modes).ok()?;
-        Some(Hidden(before))
+        Some(NoEchoGuard(before))
     }
 }
 
-impl Drop for Hidden {
+impl Drop for NoEchoGuard {
     fn drop(&mut self) {
         // Ignore errors, because the same call succeeded when echo was disabled.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
@@ -46,7 +46,7 @@ impl Drop for Hidden {
 }
 
 /// Reads one line of input, handling Backspace, Ctrl-C and Ctrl-D.
-fn typed(input: impl BufRead) -> io::Result<String> {
+fn edit_line(input: impl BufRead) -> io::Result<String> {
     let mut line = Vec::new();
     for key in input.bytes() {
         match key? {
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_correct_end_and_interrupt_a_password() {
+    fn handles_backspace_eof_and_interrupt() {
         let table: [(&[u8], Option<&str>); 6] = [
             (b"secret\nmore\n", Some("secret")),
             (b"secret", Some("secret")),
@@ -75,7 +75,7 @@ mod tests {
             (b"sec\x03ret\n", None),
         ];
         for (keys, password) in table {
-            assert_eq!(typed(keys).ok().as_deref(), password, "{keys:?}");
+            assert_eq!(edit_line(keys).ok().as_deref(), password, "{keys:?}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Formats reports byte for byte like etcd's `benchmark` tool (pkg/report/report.go).
 
 use crate::number;
-use crate::samples::{Distribution, Samples, Second};
+use crate::samples::{Distribution, Samples, SecondStats};
 use std::fmt::Write;
 use std::time::Duration;
 
@@ -59,20 +59,20 @@ impl<'a> Report<'a> {
             ("Stddev", distribution.stddev()),
         ];
         for (name, value) in lines {
-            put(text, format_args!("  {name}:\t{} secs.\n", self.float(value)));
+            append(text, format_args!("  {name}:\t{} secs.\n", self.float(value)));
         }
         let rate = distribution.len() as f64 * self.weight / total;
-        put(text, format_args!("  Requests/sec:\t{}\n", self.float(rate)));
+        append(text, format_args!("  Requests/sec:\t{}\n", self.float(rate)));
     }
 
     fn histogram(&self, text: &mut String, distribution: &Distribution) {
         let bounds = bounds(distribution);
         let counts = counts(distribution, &bounds);
-        let fullest = counts.iter().copied().max().unwrap_or_default().max(1);
+        let max_count = counts.iter().copied().max().unwrap_or_default().max(1);
         text.push_str("\nResponse time histogram:\n");
         for (bound, count) in bounds.iter().zip(counts) {
-            let bar = BAR.repeat((count * BAR_MAX / fullest) as usize);
-            put(text, format_args!("  {} [{count}]\t|{bar}\n", self.float(*bound)));
+            let bar = BAR.repeat((count * BAR_MAX / max_count) as usize);
+            append(text, format_args!("  {} [{count}]\t|{bar}\n", self.float(*bound)));
         }
     }
 
@@ -80,7 +80,7 @@ impl<'a> Report<'a> {
         text.push_str("\nLatency distribution:\n");
         for (percentile, value) in PERCENTILES.iter().zip(distribution.percentiles(PERCENTILES)) {
             if value > 0.0 {
-                put(text, format_args!("  {percentile}% in {} secs.\n", self.float(value)));
+                append(text, format_args!("  {percentile}% in {} secs.\n", self.float(value)));
             }
         }
     }
@@ -92,7 +92,7 @@ impl<'a> Report<'a> {
         text.push_str("\nSample in one second (unix latency throughput):\n");
         text.push_str("UNIX-SECOND,MIN-LATENCY-MS,AVG-LATENCY-MS,MAX-LATENCY-MS,AVG-THROUGHPUT\n");
         for (second, row) in seconds.rows() {
-            put(text, format_args!("{second},{}\n", second_line(&row)));
+            append(text, format_args!("{second},{}\n", second_line(&row)));
         }
         text.push('\n');
     }
@@ -103,18 +103,18 @@ impl<'a> Report<'a> {
         }
         text.push_str("\nError distribution:\n");
         for (error, count) in self.samples.errors() {
-            put(text, format_args!("  [{count}]\t{error}\n"));
+            append(text, format_args!("  [{count}]\t{error}\n"));
         }
     }
 }
 
-fn second_line(row: &Second) -> String {
+fn second_line(row: &SecondStats) -> String {
     let mean = if row.count == 0 { Duration::ZERO } else { row.sum / row.count };
-    let times = [row.least, mean, row.greatest].map(go::format_duration);
+    let times = [row.min, mean, row.max].map(go::format_duration);
     format!("{},{},{},{}", times[0], times[1], times[2], row.count)
 }
 
-fn put(text: &mut String, line: std::fmt::Arguments<'_>) {
+fn append(text: &mut String, line: std::fmt::Arguments<'_>) {
     // Writing to a String cannot fail.
     let _ = text.write_fmt(line);
 }
@@ -142,15 +142,15 @@ fn counts(distribution: &Distribution, bounds: &[f64; STEPS + 1]) -> [u64; STEPS
 mod tests {
     use super::*;
 
-    fn of(micros: impl IntoIterator<Item = u64>) -> Samples {
+    fn samples_from_micros(micros: impl IntoIterator<Item = u64>) -> Samples {
         let mut samples = Samples::default();
         micros.into_iter().for_each(|value| samples.add(Duration::from_micros(value)));
         samples
     }
 
     #[test]
-    fn the_layout_is_etcds() {
-        let samples = of((0..10).map(|i| 1000 + i * 1000).chain([1000, 2000]));
+    fn layout_matches_go_benchmark() {
+        let samples = samples_from_micros((0..10).map(|i| 1000 + i * 1000).chain([1000, 2000]));
         let expected = "
 Summary:
   Total:\t0.5000 secs.
@@ -184,7 +184,7 @@ Latency distribution:
     }
 
     #[test]
-    fn without_a_success_only_the_errors_are_told() {
+    fn report_without_successes_lists_only_errors() {
         let mut samples = Samples::default();
         samples.fail_many("etcdserver: too many requests".to_owned(), 3);
         let text = Report::new(&samples, Duration::from_secs(1), false).text();
@@ -193,13 +193,13 @@ Latency distribution:
 
     #[test]
     fn precise_numbers_keep_all_digits() {
-        let text = Report::new(&of([1234, 1234]), Duration::from_millis(250), true).text();
+        let text = Report::new(&samples_from_micros([1234, 1234]), Duration::from_millis(250), true).text();
         assert!(text.contains("  Fastest:\t0.001234 secs.\n  Average:\t0.001234 secs.\n"), "{text}");
         assert!(text.contains("Requests/sec:\t8\n"), "{text}");
     }
 
     #[test]
-    fn samples_of_a_second_are_lines_of_go_durations() {
+    fn per_second_samples_use_go_duration_format() {
         let mut samples = Samples::new(true);
         samples.add_at(|| 1_795_231_355, Duration::from_nanos(654_840));
         samples.add_at(|| 1_795_231_357, Duration::from_millis(2));

@@ -1,7 +1,7 @@
 //! Runs a workload on load threads. Each thread has a single-threaded runtime and its own connections and workers.
 
 use crate::conn::Conn;
-use crate::pacer::{Alarm, Pace, Pacer};
+use crate::pacer::{PreciseTimer, Pace, Pacer};
 use crate::procs::{self, Usage};
 use crate::samples::Samples;
 use crate::wire::{Failure, Target};
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 /// How long outstanding and overdue requests may take after a timed run ends. A run without a duration is aborted after this long without any response.
 const GRACE: Duration = Duration::from_secs(60);
 /// Interval for polling the external stop flag.
-const LOOK: Duration = Duration::from_millis(1);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The parameters of a run: endpoints, concurrency, rate and stop conditions.
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ pub struct Plan {
     pub total: Option<u64>,
     pub duration: Option<Duration>,
     /// A flag that ends the run early when it is set.
-    pub over: Option<Arc<AtomicBool>>,
+    pub stop: Option<Arc<AtomicBool>>,
     pub pace: Pace,
     /// Whether to record per-second statistics.
     pub sample: bool,
@@ -48,7 +48,7 @@ pub trait Workload: Send + Sync + 'static {
     type Worker: 'static;
 
     /// Returns the number of separately reported sample series, for example one for reads and one for writes.
-    fn lanes(&self) -> usize {
+    fn series_count(&self) -> usize {
         1
     }
 
@@ -56,7 +56,7 @@ pub trait Workload: Send + Sync + 'static {
     async fn prepare(&self, id: usize, conn: &mut Conn) -> Result<Self::Worker, Failure>;
 
     /// Sends request number `sequence` and validates the response. Returns the index of the sample series and the result.
-    async fn once(&self, worker: &mut Self::Worker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>);
+    async fn send_one(&self, worker: &mut Self::Worker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>);
 
     /// Cleans up the worker's state on the server. This counts toward the run time, as in etcd's `benchmark` tool.
     async fn finish(&self, _worker: Self::Worker, _conn: &mut Conn) {}
@@ -66,7 +66,7 @@ pub trait Workload: Send + Sync + 'static {
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
     /// The samples of each series that the workload reports separately.
-    pub lanes: Vec<Samples>,
+    pub series: Vec<Samples>,
     /// Time from the first request to the last response.
     pub elapsed: Duration,
     /// CPU time that the load generator used during the run.
@@ -77,13 +77,13 @@ pub struct Outcome {
 
 impl Outcome {
     /// Returns the number of successful requests.
-    pub fn done(&self) -> u64 {
-        self.lanes.iter().map(Samples::len).sum()
+    pub fn succeeded(&self) -> u64 {
+        self.series.iter().map(Samples::len).sum()
     }
 
     /// Returns the number of failed requests.
     pub fn failed(&self) -> u64 {
-        self.lanes.iter().map(Samples::failed).sum()
+        self.series.iter().map(Samples::failed).sum()
     }
 }
 
@@ -98,11 +98,11 @@ struct Shared<W> {
 
 /// Runs `workload` to completion according to `plan`.
 pub fn run<W: Workload>(plan: &Plan, workload: &Arc<W>) -> io::Result<Outcome> {
-    run_seen(plan, workload, &Arc::default())
+    run_with_progress(plan, workload, &Arc::default())
 }
 
 /// Like [`run`], but counts the requests sent in `issued` so that other threads can observe progress. `issued` must start at 0.
-pub fn run_seen<W: Workload>(plan: &Plan, workload: &Arc<W>, issued: &Arc<AtomicU64>) -> io::Result<Outcome> {
+pub fn run_with_progress<W: Workload>(plan: &Plan, workload: &Arc<W>, issued: &Arc<AtomicU64>) -> io::Result<Outcome> {
     let threads = plan.threads.clamp(1, plan.conns.max(1));
     let (issued, ready) = (issued.clone(), Barrier::new(threads));
     let shared = Arc::new(Shared { plan: plan.clone(), workload: workload.clone(), issued, ready, threads });
@@ -114,19 +114,19 @@ pub fn run_seen<W: Workload>(plan: &Plan, workload: &Arc<W>, issued: &Arc<Atomic
     let finish = |handle: std::thread::JoinHandle<_>| {
         handle.join().unwrap_or_else(|_| Err(io::Error::other("a load thread panicked")))
     };
-    let parts: Vec<Part> = handles.into_iter().map(finish).collect::<io::Result<_>>()?;
+    let parts: Vec<ThreadOutcome> = handles.into_iter().map(finish).collect::<io::Result<_>>()?;
     let servers = Usage::since(parts.iter().find_map(|part| part.servers_before), &plan.servers);
-    let mut outcome = Outcome { servers, ..join(parts, workload.lanes()) };
+    let mut outcome = Outcome { servers, ..merge_outcomes(parts, workload.series_count()) };
     let unsent = plan.total.map_or(0, |total| total.saturating_sub(shared.issued.load(Ordering::Relaxed)));
-    if let Some(lane) = outcome.lanes.first_mut().filter(|_| unsent > 0 && plan.duration.is_none()) {
-        lane.fail_many("not sent: the connections were lost".to_owned(), unsent);
+    if let Some(samples) = outcome.series.first_mut().filter(|_| unsent > 0 && plan.duration.is_none()) {
+        samples.fail_many("not sent: the connections were lost".to_owned(), unsent);
     }
     Ok(outcome)
 }
 
 /// The measurements of one load thread.
-struct Part {
-    lanes: Vec<Samples>,
+struct ThreadOutcome {
+    series: Vec<Samples>,
     start: Instant,
     end: Instant,
     cpu_before: Duration,
@@ -135,19 +135,19 @@ struct Part {
     servers_before: Option<Usage>,
 }
 
-fn join(parts: Vec<Part>, lanes: usize) -> Outcome {
+fn merge_outcomes(parts: Vec<ThreadOutcome>, series_count: usize) -> Outcome {
     let start = parts.iter().map(|part| part.start).min();
     let end = parts.iter().map(|part| part.end).max();
     let before = parts.iter().map(|part| part.cpu_before).min().unwrap_or_default();
     let after = parts.iter().map(|part| part.cpu_after).max().unwrap_or_default();
-    let mut all: Vec<Samples> = vec![Samples::default(); lanes];
+    let mut all: Vec<Samples> = vec![Samples::default(); series_count];
     for part in parts {
-        for (sum, lane) in all.iter_mut().zip(part.lanes) {
-            sum.merge(lane);
+        for (sum, samples) in all.iter_mut().zip(part.series) {
+            sum.merge(samples);
         }
     }
     let elapsed = start.zip(end).map(|(start, end)| end - start).unwrap_or_default();
-    Outcome { lanes: all, elapsed, own_cpu: after.saturating_sub(before), servers: None }
+    Outcome { series: all, elapsed, own_cpu: after.saturating_sub(before), servers: None }
 }
 
 /// Builds the single-threaded Tokio runtime for one load thread.
@@ -155,27 +155,27 @@ pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-fn load_thread<W: Workload>(shared: &Arc<Shared<W>>, thread: usize) -> io::Result<Part> {
+fn load_thread<W: Workload>(shared: &Arc<Shared<W>>, thread: usize) -> io::Result<ThreadOutcome> {
     let prepared = runtime().and_then(|runtime| {
         let local = LocalSet::new();
         let workers = runtime.block_on(local.run_until(prepare(shared, thread)))?;
         Ok((runtime, local, workers))
     });
     // Start all threads together. A thread whose setup failed also reaches the barrier, so that the others do not hang.
-    let looks = shared.ready.wait().is_leader();
+    let reads_usage = shared.ready.wait().is_leader();
     let (runtime, local, workers) = prepared?;
-    let servers_before = if looks { Usage::of_all(&shared.plan.servers).ok() } else { None };
+    let servers_before = if reads_usage { Usage::of_all(&shared.plan.servers).ok() } else { None };
     let part = runtime.block_on(local.run_until(drive(shared, workers, thread)))?;
-    Ok(Part { servers_before, ..part })
+    Ok(ThreadOutcome { servers_before, ..part })
 }
 
-type Ready<W> = Vec<(<W as Workload>::Worker, Conn)>;
+type PreparedWorkers<W> = Vec<(<W as Workload>::Worker, Conn)>;
 
 /// Opens this thread's connections and creates its workers.
-async fn prepare<W: Workload>(shared: &Shared<W>, thread: usize) -> io::Result<Ready<W>> {
+async fn prepare<W: Workload>(shared: &Shared<W>, thread: usize) -> io::Result<PreparedWorkers<W>> {
     let plan = &shared.plan;
-    let mine = (thread..plan.conns.max(1)).step_by(shared.threads).count();
-    let conns = Conn::open_all(&plan.target, mine).await.map_err(refused)?;
+    let conn_count = (thread..plan.conns.max(1)).step_by(shared.threads).count();
+    let conns = Conn::open_all(&plan.target, conn_count).await.map_err(into_io_error)?;
     let mut workers = Vec::new();
     for id in 0..plan.clients {
         let number = id % plan.conns.max(1);
@@ -183,99 +183,99 @@ async fn prepare<W: Workload>(shared: &Shared<W>, thread: usize) -> io::Result<R
             continue;
         };
         let mut conn = conn.clone();
-        let worker = shared.workload.prepare(id, &mut conn).await.map_err(refused)?;
+        let worker = shared.workload.prepare(id, &mut conn).await.map_err(into_io_error)?;
         workers.push((worker, conn));
     }
     Ok(workers)
 }
 
 /// Converts a failed call into an `io::Error`.
-pub fn refused(failure: Failure) -> io::Error {
+pub fn into_io_error(failure: Failure) -> io::Error {
     io::Error::other(failure.to_string())
 }
 
-async fn drive<W: Workload>(shared: &Arc<Shared<W>>, workers: Ready<W>, thread: usize) -> io::Result<Part> {
+async fn drive<W: Workload>(shared: &Arc<Shared<W>>, workers: PreparedWorkers<W>, thread: usize) -> io::Result<ThreadOutcome> {
     let plan = &shared.plan;
-    let mut alarm = Alarm::precise()?;
+    let mut timer = PreciseTimer::timerfd()?;
     let (cpu_before, start) = (procs::own_cpu(), Instant::now());
     // Offset each thread's schedule, so that the requests of all threads are evenly interleaved.
-    let offset = if let Pace::Open { rate } = plan.pace { thread as f64 / rate } else { 0.0 };
+    let offset = if let Pace::OpenLoop { rate } = plan.pace { thread as f64 / rate } else { 0.0 };
     let pacer = Rc::new(Pacer::new(plan.pace.shared_by(shared.threads), start + Duration::from_secs_f64(offset)));
-    let record = Rc::new(Record::new(plan.sample, shared.workload.lanes()));
+    let recorder = Rc::new(Recorder::new(plan.sample, shared.workload.series_count()));
     let mut tasks = JoinSet::new();
     for (worker, conn) in workers {
-        tasks.spawn_local(work(shared.clone(), worker, conn, pacer.clone(), record.clone()));
+        tasks.spawn_local(run_worker(shared.clone(), worker, conn, pacer.clone(), recorder.clone()));
     }
     let deadline = plan.duration.map(|duration| start + duration);
-    let answered = wait(&mut tasks, &pacer, &mut alarm, deadline, plan.over.as_deref(), &record).await;
+    let completed = wait(&mut tasks, &pacer, &mut timer, deadline, plan.stop.as_deref(), &recorder).await;
     let end = Instant::now();
     let outstanding = tasks.len() as u64;
     tasks.shutdown().await;
-    let mut lanes = record.lanes.take();
-    if let Some(lane) = lanes.first_mut().filter(|_| !answered) {
-        lane.fail_many("no response before the end of the run".to_owned(), outstanding);
-        lane.fail_many("request was due but not sent before the end of the run".to_owned(), pacer.backlog());
+    let mut series = recorder.series.take();
+    if let Some(samples) = series.first_mut().filter(|_| !completed) {
+        samples.fail_many("no response before the end of the run".to_owned(), outstanding);
+        samples.fail_many("request was due but not sent before the end of the run".to_owned(), pacer.backlog());
     }
-    Ok(Part { lanes, start, end, cpu_before, cpu_after: procs::own_cpu(), servers_before: None })
+    Ok(ThreadOutcome { series, start, end, cpu_before, cpu_after: procs::own_cpu(), servers_before: None })
 }
 
 /// Drives the pacer until all workers finish. Returns `false` if the grace period expires first.
 async fn wait(
     tasks: &mut JoinSet<()>,
     pacer: &Pacer,
-    alarm: &mut Alarm,
+    timer: &mut PreciseTimer,
     deadline: Option<Instant>,
-    over: Option<&AtomicBool>,
-    record: &Record,
+    stop: Option<&AtomicBool>,
+    recorder: &Recorder,
 ) -> bool {
     let workers = async { while tasks.join_next().await.is_some() {} };
-    let too_late = async {
+    let timed_out = async {
         match deadline {
             Some(deadline) => tokio::time::sleep_until(deadline + GRACE).await,
-            None => record.silence().await,
+            None => recorder.stalled().await,
         }
     };
-    let turns = async {
+    let pacing = async {
         tokio::select! {
             biased;
-            () = told(over) => pacer.finish().await,
-            () = pacer.tick(alarm, deadline) => {}
+            () = wait_for_stop(stop) => pacer.finish().await,
+            () = pacer.tick(timer, deadline) => {}
         }
         std::future::pending().await
     };
     tokio::select! {
         biased;
-        () = turns => false,
+        () = pacing => false,
         () = workers => true,
-        () = too_late => false,
+        () = timed_out => false,
     }
 }
 
 /// Waits until the `stop` flag is set, or forever if there is no flag.
-async fn told(over: Option<&AtomicBool>) {
-    let Some(over) = over else { return std::future::pending().await };
-    while !over.load(Ordering::Relaxed) {
-        tokio::time::sleep(LOOK).await;
+async fn wait_for_stop(stop: Option<&AtomicBool>) {
+    let Some(stop) = stop else { return std::future::pending().await };
+    while !stop.load(Ordering::Relaxed) {
+        tokio::time::sleep(STOP_POLL_INTERVAL).await;
     }
 }
 
-async fn work<W: Workload>(
+async fn run_worker<W: Workload>(
     shared: Arc<Shared<W>>,
     mut worker: W::Worker,
     mut conn: Conn,
     pacer: Rc<Pacer>,
-    record: Rc<Record>,
+    recorder: Rc<Recorder>,
 ) {
-    while let Some(from) = pacer.turn().await {
+    while let Some(start) = pacer.acquire().await {
         let sequence = shared.issued.fetch_add(1, Ordering::Relaxed);
         if shared.plan.total.is_some_and(|total| sequence >= total) {
             shared.issued.fetch_sub(1, Ordering::Relaxed);
             pacer.close();
             break;
         }
-        let (lane, result) = shared.workload.once(&mut worker, &mut conn, sequence).await;
-        let lost = result.as_ref().is_err_and(Failure::is_lost);
-        record.note(lane, from, result);
+        let (series_index, result) = shared.workload.send_one(&mut worker, &mut conn, sequence).await;
+        let lost = result.as_ref().is_err_and(Failure::is_unreachable);
+        recorder.record(series_index, start, result);
         if lost {
             return;
         }
@@ -284,28 +284,28 @@ async fn work<W: Workload>(
 }
 
 /// Collects the latencies and errors of one thread's workers.
-struct Record {
-    lanes: RefCell<Vec<Samples>>,
-    last: Cell<Instant>,
+struct Recorder {
+    series: RefCell<Vec<Samples>>,
+    last_response: Cell<Instant>,
 }
 
-impl Record {
-    fn new(sample: bool, lanes: usize) -> Record {
-        Record { lanes: RefCell::new(vec![Samples::new(sample); lanes]), last: Cell::new(Instant::now()) }
+impl Recorder {
+    fn new(sample: bool, series_count: usize) -> Recorder {
+        Recorder { series: RefCell::new(vec![Samples::new(sample); series_count]), last_response: Cell::new(Instant::now()) }
     }
 
     /// Completes when no response has arrived for the whole grace period.
-    async fn silence(&self) {
-        while self.last.get().elapsed() < GRACE {
-            tokio::time::sleep_until(self.last.get() + GRACE).await;
+    async fn stalled(&self) {
+        while self.last_response.get().elapsed() < GRACE {
+            tokio::time::sleep_until(self.last_response.get() + GRACE).await;
         }
     }
 
-    fn note(&self, lane: usize, from: Instant, result: Result<(), Failure>) {
-        let took = from.elapsed();
-        self.last.set(Instant::now());
-        let mut lanes = self.lanes.borrow_mut();
-        let Some(samples) = lanes.get_mut(lane) else {
+    fn record(&self, series_index: usize, start: Instant, result: Result<(), Failure>) {
+        let took = start.elapsed();
+        self.last_response.set(Instant::now());
+        let mut series = self.series.borrow_mut();
+        let Some(samples) = series.get_mut(series_index) else {
             return;
         };
         match result {

@@ -21,26 +21,26 @@ pub struct Samples {
     buckets: Vec<u64>,
     len: u64,
     errors: BTreeMap<String, u64>,
-    seconds: Option<Seconds>,
+    seconds: Option<TimeSeries>,
 }
 
 impl Samples {
     /// Creates an empty set. If `per_second` is set (`--sample`), it also keeps per-second statistics.
     pub fn new(per_second: bool) -> Samples {
-        Samples { seconds: per_second.then(Seconds::default), ..Samples::default() }
+        Samples { seconds: per_second.then(TimeSeries::default), ..Samples::default() }
     }
 
     /// Records the latency of a successful request that has just completed.
-    pub fn add(&mut self, took: Duration) {
-        self.add_at(|| unix_second(took), took);
+    pub fn add(&mut self, latency: Duration) {
+        self.add_at(|| unix_second(latency), latency);
     }
 
     /// Records the latency of a successful request that started at the given Unix time, in seconds.
-    pub fn add_at(&mut self, unix_second: impl FnOnce() -> u64, took: Duration) {
+    pub fn add_at(&mut self, unix_second: impl FnOnce() -> u64, latency: Duration) {
         if let Some(seconds) = &mut self.seconds {
-            seconds.add(unix_second(), took);
+            seconds.add(unix_second(), latency);
         }
-        self.add_nanos(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+        self.add_nanos(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX));
     }
 
     fn add_nanos(&mut self, nanos: u64) {
@@ -87,8 +87,8 @@ impl Samples {
             self.fail_many(text, count);
         }
         match (&mut self.seconds, other.seconds) {
-            (Some(mine), Some(theirs)) => mine.merge(theirs),
-            (mine @ None, theirs) => *mine = theirs,
+            (Some(current), Some(incoming)) => current.merge(incoming),
+            (current @ None, incoming) => *current = incoming,
             (Some(_), None) => {}
         }
     }
@@ -114,7 +114,7 @@ impl Samples {
     }
 
     /// Returns the per-second statistics, if `--sample` enabled them.
-    pub fn seconds(&self) -> Option<&Seconds> {
+    pub fn seconds(&self) -> Option<&TimeSeries> {
         self.seconds.as_ref()
     }
 
@@ -122,7 +122,7 @@ impl Samples {
     pub fn distribution(&self) -> Distribution {
         let mut sorted: Vec<(u64, u64)> = self.exact.iter().map(|nanos| (*nanos, 1)).collect();
         sorted.extend(
-            self.buckets.iter().enumerate().filter(|(_, count)| **count > 0).map(|(n, count)| (top(n), *count)),
+            self.buckets.iter().enumerate().filter(|(_, count)| **count > 0).map(|(n, count)| (bucket_upper_bound(n), *count)),
         );
         sorted.sort_unstable();
         Distribution { sorted, len: self.len }
@@ -142,7 +142,7 @@ fn bucket(nanos: u64) -> usize {
 }
 
 /// Returns the largest latency, in nanoseconds, that falls into `bucket`.
-fn top(bucket: usize) -> u64 {
+fn bucket_upper_bound(bucket: usize) -> u64 {
     let shift = (bucket as u64 >> STEPS_BITS).saturating_sub(1);
     (bucket as u64 - (shift << STEPS_BITS)) << shift | ((1 << shift) - 1)
 }
@@ -255,40 +255,40 @@ fn seconds(nanos: u64) -> f64 {
 
 /// The request count and the minimum, mean and maximum latency for each second of a run.
 #[derive(Clone, Debug, Default)]
-pub struct Seconds {
-    rows: BTreeMap<u64, Second>,
+pub struct TimeSeries {
+    rows: BTreeMap<u64, SecondStats>,
 }
 
 /// Latency statistics of the requests that started within one second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Second {
-    pub least: Duration,
+pub struct SecondStats {
+    pub min: Duration,
     pub sum: Duration,
-    pub greatest: Duration,
+    pub max: Duration,
     pub count: u32,
 }
 
-impl Seconds {
-    fn add(&mut self, second: u64, took: Duration) {
-        self.join(second, Second { least: took, sum: took, greatest: took, count: 1 });
+impl TimeSeries {
+    fn add(&mut self, second: u64, latency: Duration) {
+        self.join(second, SecondStats { min: latency, sum: latency, max: latency, count: 1 });
     }
 
-    fn merge(&mut self, other: Seconds) {
+    fn merge(&mut self, other: TimeSeries) {
         for (second, row) in other.rows {
             self.join(second, row);
         }
     }
 
-    fn join(&mut self, second: u64, row: Second) {
-        let mine = self.rows.entry(second).or_insert(Second { least: Duration::MAX, ..Second::default() });
-        mine.least = mine.least.min(row.least);
-        mine.greatest = mine.greatest.max(row.greatest);
-        mine.sum += row.sum;
-        mine.count += row.count;
+    fn join(&mut self, second: u64, row: SecondStats) {
+        let current = self.rows.entry(second).or_insert(SecondStats { min: Duration::MAX, ..SecondStats::default() });
+        current.min = current.min.min(row.min);
+        current.max = current.max.max(row.max);
+        current.sum += row.sum;
+        current.count += row.count;
     }
 
     /// Returns the statistics of every second from the first to the last. Seconds without requests are all zero.
-    pub fn rows(&self) -> Vec<(u64, Second)> {
+    pub fn rows(&self) -> Vec<(u64, SecondStats)> {
         let (Some((first, _)), Some((last, _))) = (self.rows.first_key_value(), self.rows.last_key_value()) else {
             return Vec::new();
         };
@@ -300,27 +300,27 @@ impl Seconds {
 mod tests {
     use super::*;
 
-    fn of(values: impl IntoIterator<Item = u64>) -> Samples {
+    fn samples_from_millis(values: impl IntoIterator<Item = u64>) -> Samples {
         let mut samples = Samples::default();
         values.into_iter().for_each(|value| samples.add(Duration::from_millis(value)));
         samples
     }
 
     #[test]
-    fn percentiles_are_those_of_etcds_walk() {
+    fn percentiles_match_go_benchmark() {
         // etcd's pkg/report/report.go takes the first index i with 100·i/n ≥ p, so 100 samples have no p99.9.
         let wanted = [10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.9];
-        let hundred = of(1..=100).distribution().percentiles(wanted);
+        let hundred = samples_from_millis(1..=100).distribution().percentiles(wanted);
         assert_eq!(hundred, [0.011, 0.026, 0.051, 0.076, 0.091, 0.096, 0.1, 0.0]);
-        let thousand = of(1..=1000).distribution().percentiles(wanted);
+        let thousand = samples_from_millis(1..=1000).distribution().percentiles(wanted);
         assert_eq!(thousand, [0.101, 0.251, 0.501, 0.751, 0.901, 0.951, 0.991, 1.0]);
         // Each sample index is used for at most one percentile.
-        assert_eq!(of([5]).distribution().percentiles(wanted), [0.0; 8]);
-        assert_eq!(of([1, 2, 3]).distribution().percentiles(wanted)[..3], [0.002, 0.003, 0.0]);
+        assert_eq!(samples_from_millis([5]).distribution().percentiles(wanted), [0.0; 8]);
+        assert_eq!(samples_from_millis([1, 2, 3]).distribution().percentiles(wanted)[..3], [0.002, 0.003, 0.0]);
     }
 
     #[test]
-    fn percentiles_equal_those_of_a_naive_walk() {
+    fn percentiles_match_linear_scan() {
         let wanted = [10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.9];
         for len in 1..400u64 {
             let mut naive = [0.0; 8];
@@ -331,28 +331,28 @@ mod tests {
                     next += 1;
                 }
             }
-            assert_eq!(of(1..=len).distribution().percentiles(wanted), naive, "with {len} samples");
+            assert_eq!(samples_from_millis(1..=len).distribution().percentiles(wanted), naive, "with {len} samples");
         }
     }
 
     #[test]
-    fn deviation_is_the_populations() {
-        let distribution = of([1000, 3000]).distribution();
+    fn stddev_is_population_stddev() {
+        let distribution = samples_from_millis([1000, 3000]).distribution();
         assert_eq!((distribution.average(), distribution.stddev()), (2.0, 1.0));
     }
 
     #[test]
-    fn a_bucket_is_at_most_a_512th_wide() {
+    fn bucket_width_is_at_most_one_512th_of_value() {
         for shift in 0..60 {
             for value in [(1u64 << shift), (1 << shift) + 1, (3 << shift) / 2, (1 << shift) * 2 - 1] {
-                let top = top(bucket(value));
+                let top = bucket_upper_bound(bucket(value));
                 assert!(top >= value && (top - value) as f64 <= value as f64 / 512.0, "value {value} fell into a bucket with upper bound {top}");
             }
         }
     }
 
     #[test]
-    fn merged_samples_count_values_errors_and_seconds() {
+    fn merge_combines_latencies_errors_and_time_series() {
         let mut one = Samples::new(true);
         one.add_at(|| 10, Duration::from_millis(2));
         one.fail("refused".to_owned());
@@ -361,7 +361,7 @@ mod tests {
         two.fail("refused".to_owned());
         one.merge(two);
         assert_eq!((one.len(), one.failed(), one.errors()["refused"]), (2, 2, 2));
-        let rows = one.seconds().map(Seconds::rows).unwrap_or_default();
+        let rows = one.seconds().map(TimeSeries::rows).unwrap_or_default();
         assert_eq!(
             rows.iter().map(|(second, row)| (*second, row.count)).collect::<Vec<_>>(),
             [(10, 1), (11, 0), (12, 1)]
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn many_error_texts_are_kept_under_one() {
+    fn excess_error_messages_are_counted_together() {
         let mut samples = Samples::default();
         (0..200).for_each(|number| samples.fail(format!("error {number}")));
         assert_eq!((samples.failed(), samples.errors().len()), (200, ERRORS_MAX + 1));

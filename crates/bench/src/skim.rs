@@ -35,14 +35,14 @@ pub struct Fields<'a> {
 
 impl<'a> Fields<'a> {
     /// Creates an iterator over the fields of `message`.
-    pub fn of(message: &'a [u8]) -> Fields<'a> {
+    pub fn new(message: &'a [u8]) -> Fields<'a> {
         Fields { rest: message }
     }
 
     #[inline(always)]
     fn varint(&mut self) -> Option<u64> {
         // Fast path for varints of up to three bytes, which covers all tags, most lengths, and the first two million revisions.
-        let bits = |byte: &u8, place: u32| u64::from(byte & 0x7f) << (7 * place);
+        let bits = |byte: &u8, position: u32| u64::from(byte & 0x7f) << (7 * position);
         let (value, rest) = match self.rest {
             [a @ ..0x80, rest @ ..] => (bits(a, 0), rest),
             [a, b @ ..0x80, rest @ ..] => (bits(a, 0) | bits(b, 1), rest),
@@ -81,7 +81,7 @@ impl<'a> Fields<'a> {
                 let len = usize::try_from(self.varint()?).ok()?;
                 Value::Bytes(self.take(len)?)
             }
-            kind => self.take(fixed_len(kind)?).map(|_| Value::Other)?,
+            wire_type => self.take(fixed_len(wire_type)?).map(|_| Value::Other)?,
         };
         Some((u32::try_from(tag >> 3).ok()?, value))
     }
@@ -90,8 +90,8 @@ impl<'a> Fields<'a> {
 /// Returns the size of a fixed-width wire type, which etcd's messages do not use. Kept out of line so that the hot path needs no jump table.
 #[cold]
 #[inline(never)]
-fn fixed_len(kind: u64) -> Option<usize> {
-    match kind {
+fn fixed_len(wire_type: u64) -> Option<usize> {
+    match wire_type {
         1 => Some(8),
         5 => Some(4),
         _ => None,
@@ -115,34 +115,34 @@ impl<'a> Iterator for Fields<'a> {
 }
 
 /// Returns the total length of the complete fields in `prefix`, which is the start of a message.
-pub fn whole_fields(beginning: &[u8]) -> usize {
-    let (mut fields, mut whole) = (Fields::of(beginning), 0);
+pub fn complete_fields_len(prefix: &[u8]) -> usize {
+    let (mut fields, mut complete) = (Fields::new(prefix), 0);
     while let Some(Some(_)) = fields.next() {
-        whole = beginning.len() - fields.rest.len();
+        complete = prefix.len() - fields.rest.len();
     }
-    whole
+    complete
 }
 
 /// Returns the encoded length of the first field in `prefix`, or `None` if more bytes are needed or the field is malformed.
-pub fn field_len(beginning: &[u8]) -> Option<usize> {
-    let mut fields = Fields::of(beginning);
+pub fn field_len(prefix: &[u8]) -> Option<usize> {
+    let mut fields = Fields::new(prefix);
     let value = match fields.varint()? & 7 {
         0 => fields.varint().map(|_| 0)?,
         2 => usize::try_from(fields.varint()?).ok()?,
-        kind => fixed_len(kind)?,
+        wire_type => fixed_len(wire_type)?,
     };
-    value.checked_add(beginning.len() - fields.rest.len())
+    value.checked_add(prefix.len() - fields.rest.len())
 }
 
 /// Returns the revision in the header (field 1) of any etcd response, or `None` if the header is missing or malformed.
-pub fn revision(answer: &[u8]) -> Option<i64> {
-    let (tag, header) = Fields::of(answer).next()??;
+pub fn revision(response: &[u8]) -> Option<i64> {
+    let (tag, header) = Fields::new(response).next()??;
     if tag == 1 { header_revision(header.bytes()) } else { None }
 }
 
 fn header_revision(header: &[u8]) -> Option<i64> {
     let mut revision = 0;
-    for field in Fields::of(header) {
+    for field in Fields::new(header) {
         let (tag, value) = field?;
         if tag == 3 {
             revision = value.number();
@@ -169,26 +169,26 @@ pub struct Range<'a> {
 }
 
 /// Parses a `RangeResponse`. Key-value pairs are counted, and only the last one is decoded.
-pub fn range(answer: &[u8]) -> Option<Range<'_>> {
-    let mut seen = Range::default();
+pub fn range(response: &[u8]) -> Option<Range<'_>> {
+    let mut summary = Range::default();
     let mut last: &[u8] = &[];
-    for field in Fields::of(answer) {
+    for field in Fields::new(response) {
         match field? {
-            (1, header) => seen.revision = header_revision(header.bytes())?,
+            (1, header) => summary.revision = header_revision(header.bytes())?,
             (2, kv) => {
-                seen.kvs += 1;
+                summary.kvs += 1;
                 last = kv.bytes();
             }
-            (3, more) => seen.more = more.number() != 0,
-            (4, count) => seen.count = count.number(),
+            (3, more) => summary.more = more.number() != 0,
+            (4, count) => summary.count = count.number(),
             _ => {}
         }
     }
     let pair = pair(last)?;
-    seen.last_key = pair.key;
-    seen.last_mod_revision = pair.mod_revision;
-    seen.last_value = pair.value;
-    Some(seen)
+    summary.last_key = pair.key;
+    summary.last_mod_revision = pair.mod_revision;
+    summary.last_value = pair.value;
+    Some(summary)
 }
 
 /// A key-value pair.
@@ -202,7 +202,7 @@ pub struct Pair<'a> {
 #[inline(always)]
 fn pair(kv: &[u8]) -> Option<Pair<'_>> {
     let mut pair = Pair::default();
-    for field in Fields::of(kv) {
+    for field in Fields::new(kv) {
         match field? {
             (1, key) => pair.key = key.bytes(),
             (3, revision) => pair.mod_revision = revision.number(),
@@ -225,27 +225,27 @@ pub struct Watch<'a> {
 }
 
 /// Parses a `WatchResponse` and calls `event` for each event's key-value pair, in order. The callback also gets the fields parsed so far. These include the watch ID, because fields are encoded in tag order.
-pub fn watch<'a>(answer: &'a [u8], mut event: impl FnMut(&Watch<'a>, Pair<'a>)) -> Option<Watch<'a>> {
-    let mut seen = Watch::default();
-    for field in Fields::of(answer) {
+pub fn watch<'a>(response: &'a [u8], mut event: impl FnMut(&Watch<'a>, Pair<'a>)) -> Option<Watch<'a>> {
+    let mut summary = Watch::default();
+    for field in Fields::new(response) {
         match field? {
-            (1, header) => seen.revision = header_revision(header.bytes())?,
-            (2, id) => seen.watch_id = id.number(),
-            (3, created) => seen.created = created.number() != 0,
-            (4, canceled) => seen.canceled = canceled.number() != 0,
-            (5, revision) => seen.compact_revision = revision.number(),
-            (6, reason) => seen.cancel_reason = reason.bytes(),
-            (11, bytes) => event(&seen, event_pair(bytes.bytes())?),
+            (1, header) => summary.revision = header_revision(header.bytes())?,
+            (2, id) => summary.watch_id = id.number(),
+            (3, created) => summary.created = created.number() != 0,
+            (4, canceled) => summary.canceled = canceled.number() != 0,
+            (5, revision) => summary.compact_revision = revision.number(),
+            (6, reason) => summary.cancel_reason = reason.bytes(),
+            (11, bytes) => event(&summary, event_pair(bytes.bytes())?),
             _ => {}
         }
     }
-    Some(seen)
+    Some(summary)
 }
 
 #[inline(always)]
 fn event_pair(event: &[u8]) -> Option<Pair<'_>> {
     let mut found = Pair::default();
-    for field in Fields::of(event) {
+    for field in Fields::new(event) {
         if let (2, kv) = field? {
             found = pair(kv.bytes())?;
         }
@@ -258,41 +258,41 @@ fn event_pair(event: &[u8]) -> Option<Pair<'_>> {
 pub struct Txn<'a> {
     pub revision: i64,
     pub succeeded: bool,
-    pub answers: u64,
+    pub responses: u64,
     /// The first encoded `RangeResponse` among the operation responses.
     pub range: Option<&'a [u8]>,
 }
 
 /// Parses a `TxnResponse`. Returns `None` if it is malformed.
-pub fn txn(answer: &[u8]) -> Option<Txn<'_>> {
-    let mut seen = Txn::default();
-    for field in Fields::of(answer) {
+pub fn txn(response: &[u8]) -> Option<Txn<'_>> {
+    let mut summary = Txn::default();
+    for field in Fields::new(response) {
         match field? {
-            (1, header) => seen.revision = header_revision(header.bytes())?,
-            (2, succeeded) => seen.succeeded = succeeded.number() != 0,
+            (1, header) => summary.revision = header_revision(header.bytes())?,
+            (2, succeeded) => summary.succeeded = succeeded.number() != 0,
             (3, op) => {
-                seen.answers += 1;
-                if seen.range.is_none() {
-                    seen.range = first_range(op.bytes())?;
+                summary.responses += 1;
+                if summary.range.is_none() {
+                    summary.range = first_range(op.bytes())?;
                 }
             }
             _ => {}
         }
     }
-    Some(seen)
+    Some(summary)
 }
 
 fn first_range(op: &[u8]) -> Option<Option<&[u8]>> {
-    match Fields::of(op).next() {
+    match Fields::new(op).next() {
         None => Some(None),
         Some(field) => field.map(|(tag, range)| (tag == 1).then(|| range.bytes())),
     }
 }
 
 /// Parses a `LeaseKeepAliveResponse` and returns the lease ID and the TTL.
-pub fn keep_alive(answer: &[u8]) -> Option<(i64, i64)> {
+pub fn keep_alive(response: &[u8]) -> Option<(i64, i64)> {
     let (mut id, mut ttl) = (0, 0);
-    for field in Fields::of(answer) {
+    for field in Fields::new(response) {
         match field? {
             (2, value) => id = value.number(),
             (3, value) => ttl = value.number(),
@@ -318,8 +318,8 @@ mod tests {
     }
 
     #[test]
-    fn a_skimmed_range_says_what_the_decoded_one_says() {
-        let answer = pb::RangeResponse {
+    fn parses_range_response() {
+        let response = pb::RangeResponse {
             header: header(9),
             kvs: vec![kv(b"a", 4, b"x"), kv(b"b", 7, b"yy")],
             more: true,
@@ -334,62 +334,62 @@ mod tests {
             last_mod_revision: 7,
             last_value: b"yy",
         };
-        assert_eq!(range(&answer.encode_to_vec()), Some(expected));
+        assert_eq!(range(&response.encode_to_vec()), Some(expected));
         assert_eq!(range(&[]), Some(Range::default()));
     }
 
     #[test]
-    fn a_range_that_is_cut_anywhere_is_skimmed_in_two_parts() {
+    fn range_response_splits_at_field_boundary_for_any_prefix() {
         let kvs = vec![kv(b"a", 4, &[7; 200]), kv(b"b", 7, b"yy")];
-        let answer = pb::RangeResponse { header: header(9), kvs, more: false, count: 70_000 }.encode_to_vec();
-        for cut in 0..=answer.len() {
-            let (first, second) = answer.split_at(whole_fields(&answer[..cut]));
+        let response = pb::RangeResponse { header: header(9), kvs, more: false, count: 70_000 }.encode_to_vec();
+        for cut in 0..=response.len() {
+            let (first, second) = response.split_at(complete_fields_len(&response[..cut]));
             assert_eq!(range(first).unwrap().kvs + range(second).unwrap().kvs, 2, "cut at {cut}");
         }
-        assert_eq!(whole_fields(&answer), answer.len());
+        assert_eq!(complete_fields_len(&response), response.len());
     }
 
     #[test]
-    fn a_skimmed_watch_answer_passes_each_event_on() {
+    fn watch_parser_reports_each_event() {
         let event = |key, revision| Event { kv: Some(kv(key, revision, b"v")), ..Event::default() };
-        let answer = pb::WatchResponse {
+        let response = pb::WatchResponse {
             header: header(12),
             watch_id: 3,
             events: vec![event(b"a", 11), event(b"b", 12)],
             cancel_reason: "gone".to_owned(),
             ..pb::WatchResponse::default()
         };
-        let bytes = answer.encode_to_vec();
+        let bytes = response.encode_to_vec();
         let mut events = Vec::new();
-        let seen = watch(&bytes, |_, pair| events.push((pair.key, pair.mod_revision, pair.value)));
+        let summary = watch(&bytes, |_, pair| events.push((pair.key, pair.mod_revision, pair.value)));
         let expected = Watch { revision: 12, watch_id: 3, cancel_reason: b"gone", ..Watch::default() };
-        assert_eq!(seen, Some(expected));
+        assert_eq!(summary, Some(expected));
         assert_eq!(events, [(&b"a"[..], 11, &b"v"[..]), (b"b", 12, b"v")]);
     }
 
     #[test]
-    fn a_skimmed_txn_counts_its_answers_and_finds_its_range() {
+    fn txn_parser_counts_responses_and_finds_range() {
         let inner = pb::RangeResponse { count: 5, ..pb::RangeResponse::default() };
         let op = pb::ResponseOp { response: Some(pb::response_op::Response::ResponseRange(inner)) };
-        let answer = pb::TxnResponse { header: header(8), succeeded: true, responses: vec![op.clone(), op] };
-        let bytes = answer.encode_to_vec();
-        let seen = txn(&bytes).unwrap_or_default();
-        assert_eq!((seen.revision, seen.succeeded, seen.answers), (8, true, 2));
-        assert_eq!(seen.range.and_then(range).map(|range| range.count), Some(5));
+        let response = pb::TxnResponse { header: header(8), succeeded: true, responses: vec![op.clone(), op] };
+        let bytes = response.encode_to_vec();
+        let summary = txn(&bytes).unwrap_or_default();
+        assert_eq!((summary.revision, summary.succeeded, summary.responses), (8, true, 2));
+        assert_eq!(summary.range.and_then(range).map(|range| range.count), Some(5));
     }
 
     #[test]
-    fn numbers_of_every_width_are_read() {
+    fn parses_varints_of_every_width() {
         for number in (0..63).flat_map(|bits| [1 << bits, (1 << bits) - 1]).chain([-1]) {
-            let answer = pb::PutResponse { header: header(number), prev_kv: None };
-            assert_eq!(revision(&answer.encode_to_vec()), Some(number));
+            let response = pb::PutResponse { header: header(number), prev_kv: None };
+            assert_eq!(revision(&response.encode_to_vec()), Some(number));
         }
     }
 
     #[test]
-    fn cut_answers_are_wrong_and_not_short() {
-        let answer = pb::RangeResponse { header: header(9), kvs: vec![kv(b"a", 4, b"x")], more: false, count: 1 };
-        let bytes = answer.encode_to_vec();
+    fn rejects_truncated_responses() {
+        let response = pb::RangeResponse { header: header(9), kvs: vec![kv(b"a", 4, b"x")], more: false, count: 1 };
+        let bytes = response.encode_to_vec();
         assert_eq!(revision(&bytes), Some(9));
         assert_eq!(range(&bytes[..bytes.len() - 1]), None);
         assert_eq!(range(&bytes[..20]), None);

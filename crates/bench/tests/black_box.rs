@@ -1,7 +1,7 @@
 //! Short runs of `oxetcd-bench` against a real server. The server binary comes from `OXETCD_BIN` or `OXETCD_PROGRAMS`, or is built on demand.
 
 use api::pb::etcdserverpb as pb;
-use bench::compare::server::{Place, Running, Side};
+use bench::compare::server::{ServerEnv, RunningServer, ServerSpec};
 use bench::conn::Conn;
 use bench::control::Control;
 use bench::runner::runtime;
@@ -11,9 +11,9 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 use tokio::task::LocalSet;
 
-fn server() -> PathBuf {
-    let built_before = || std::env::var_os("OXETCD_PROGRAMS").map(|folder| Path::new(&folder).join("etcd"));
-    std::env::var_os("OXETCD_BIN").map(PathBuf::from).or_else(built_before).unwrap_or_else(build)
+fn server_binary() -> PathBuf {
+    let prebuilt = || std::env::var_os("OXETCD_PROGRAMS").map(|dir| Path::new(&dir).join("etcd"));
+    std::env::var_os("OXETCD_BIN").map(PathBuf::from).or_else(prebuilt).unwrap_or_else(build)
 }
 
 fn build() -> PathBuf {
@@ -31,21 +31,21 @@ fn build() -> PathBuf {
     profile.join("etcd")
 }
 
-fn bench(words: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_oxetcd-bench")).args(words).output().expect("failed to run oxetcd-bench")
+fn bench(args: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_oxetcd-bench")).args(args).output().expect("failed to run oxetcd-bench")
 }
 
 /// Starts `oxetcd-bench` against `server` without waiting for it to finish.
-fn bench_beside(server: &Running, words: &[&str]) -> Child {
+fn spawn_bench(server: &RunningServer, args: &[&str]) -> Child {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oxetcd-bench"));
-    command.args(["--endpoints", &server.target().addresses[0]]).args(words);
+    command.args(["--endpoints", &server.target().addresses[0]]).args(args);
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("failed to start oxetcd-bench")
 }
 
-fn running() -> Running {
-    let side = Side::parse(&format!("one={}", server().display())).expect("server command should parse");
-    let place = Place { dir: std::env::temp_dir(), core: None, members: 1, certs: None };
-    Running::start(&side, &place, "bench-black-box").expect("failed to start the server")
+fn start_server() -> RunningServer {
+    let spec = ServerSpec::parse(&format!("one={}", server_binary().display())).expect("server command should parse");
+    let env = ServerEnv { dir: std::env::temp_dir(), core: None, members: 1, certs: None };
+    RunningServer::start(&spec, &env, "bench-black-box").expect("failed to start the server")
 }
 
 fn revision(target: &Target) -> i64 {
@@ -62,8 +62,8 @@ fn text(output: &Output) -> String {
 
 /// Runs each kind of benchmark once on its own server: puts, reads, open loop with and without background load, watches, and bulk load with a restart. Also checks that the data directories are removed.
 #[test]
-fn a_comparison_of_the_server_with_itself_has_no_errors() {
-    let server = server();
+fn comparing_server_with_itself_reports_no_errors() {
+    let server = server_binary();
     let (a, b) = (format!("one={}", server.display()), format!("two={}", server.display()));
     let dir = std::env::temp_dir().join(format!("bench-black-box-{}", std::process::id()));
     std::fs::create_dir(&dir).expect("failed to create a temporary directory");
@@ -130,33 +130,33 @@ fn floors_are_measured() {
 }
 
 #[test]
-fn the_storage_engine_is_measured_without_a_server() {
-    let folder = std::env::temp_dir().join(format!("bench-mvcc-{}", std::process::id()));
-    std::fs::create_dir(&folder).expect("failed to create a temporary directory");
-    let profile = folder.join("cpu").display().to_string();
+fn mvcc_put_runs_without_server() {
+    let dir = std::env::temp_dir().join(format!("bench-mvcc-{}", std::process::id()));
+    std::fs::create_dir(&dir).expect("failed to create a temporary directory");
+    let profile = dir.join("cpu").display().to_string();
     // These flags trigger a backend flush after every second transaction.
     let line = "mvcc put --total 50 --txn --txn-ops 4 --batch-limit 8 --cpuprofile";
     let mut command = Command::new(env!("CARGO_BIN_EXE_oxetcd-bench"));
-    let output = command.args(line.split(' ')).arg(&profile).current_dir(&folder).output().expect("failed to run oxetcd-bench");
+    let output = command.args(line.split(' ')).arg(&profile).current_dir(&dir).output().expect("failed to run oxetcd-bench");
     let text = text(&output);
     assert!(output.status.success() && text.contains("Requests/sec:") && !text.contains("Error"), "{text}");
-    let left: Vec<_> =
-        std::fs::read_dir(&folder).expect("failed to list the test directory").flatten().map(|file| file.file_name()).collect();
-    assert_eq!(left, ["cpu"], "the backend file should have been unlinked");
-    std::fs::remove_dir_all(&folder).expect("failed to remove the test directory");
+    let remaining: Vec<_> =
+        std::fs::read_dir(&dir).expect("failed to list the test directory").flatten().map(|file| file.file_name()).collect();
+    assert_eq!(remaining, ["cpu"], "the backend file should have been unlinked");
+    std::fs::remove_dir_all(&dir).expect("failed to remove the test directory");
     assert_eq!(bench(&["mvcc"]).status.code(), Some(255));
 }
 
 #[test]
-fn what_is_wrong_on_the_command_line_ends_with_255_and_a_dead_server_with_1() {
-    let wrong = bench(&["put", "--foo"]);
-    let error = String::from_utf8_lossy(&wrong.stderr).into_owned();
-    assert_eq!(wrong.status.code(), Some(255), "{error}");
+fn usage_errors_exit_255_and_other_failures_exit_1() {
+    let unknown_flag = bench(&["put", "--foo"]);
+    let error = String::from_utf8_lossy(&unknown_flag.stderr).into_owned();
+    assert_eq!(unknown_flag.status.code(), Some(255), "{error}");
     assert!(error.starts_with("Error: unknown flag: --foo\nUsage:\n"), "{error}");
     assert!(error.ends_with("\nunknown flag: --foo\n"), "{error}");
-    for refused in ["put --key-space-size 0", "watch --key-space-size 0", "range", "range k --keys-only --count-only"] {
-        let words: Vec<&str> = refused.split(' ').collect();
-        assert_eq!(bench(&words).status.code(), Some(1), "{refused}");
+    for command_line in ["put --key-space-size 0", "watch --key-space-size 0", "range", "range k --keys-only --count-only"] {
+        let args: Vec<&str> = command_line.split(' ').collect();
+        assert_eq!(bench(&args).status.code(), Some(1), "{command_line}");
     }
     assert_eq!(bench(&["--clients", "2", "--help"]).status.code(), Some(0));
     let dead = bench(&["--endpoints", DEAD_ADDRESS, "put", "--total", "3"]);
@@ -165,11 +165,11 @@ fn what_is_wrong_on_the_command_line_ends_with_255_and_a_dead_server_with_1() {
 
 /// Only the puts in flight during a server restart may fail, and watchers must not miss any event.
 #[test]
-fn a_run_outlives_a_restart_of_its_server() {
-    let mut server = running();
-    let puts = bench_beside(&server, &["--clients", "4", "--conns", "2", "put", "--total", "400", "--rate", "400"]);
+fn run_survives_server_restart() {
+    let mut server = start_server();
+    let puts = spawn_bench(&server, &["--clients", "4", "--conns", "2", "put", "--total", "400", "--rate", "400"]);
     let watch = ["watch", "--streams", "2", "--watch-per-stream", "2", "--put-total", "400", "--put-rate", "400"];
-    let watch = bench_beside(&server, &watch);
+    let watch = spawn_bench(&server, &watch);
     // Wait until both benchmarks have started writing.
     let mut control = Control::open(&server.target()).expect("failed to connect to the server");
     while control.count().expect("failed to count keys") < 2 || control.revision().expect("failed to read the revision") < 200 {
@@ -184,8 +184,8 @@ fn a_run_outlives_a_restart_of_its_server() {
 }
 
 #[test]
-fn endpoints_are_used_in_turn_and_a_dead_one_is_passed_over() {
-    let servers = [running(), running()].map(|server| (server.target(), server));
+fn round_robin_skips_unreachable_endpoint() {
+    let servers = [start_server(), start_server()].map(|server| (server.target(), server));
     let mut addresses: Vec<String> = servers.iter().flat_map(|(target, _)| target.addresses.clone()).collect();
     addresses.insert(1, DEAD_ADDRESS.into());
     let all = Target { addresses, ..servers[0].0.clone() };
@@ -193,7 +193,7 @@ fn endpoints_are_used_in_turn_and_a_dead_one_is_passed_over() {
         let mut conn = Conn::open(&all).await?;
         // Wait until the second server is connected too.
         let both = async {
-            while conn.is_steady() {
+            while conn.has_single_channel() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
@@ -211,16 +211,16 @@ fn endpoints_are_used_in_turn_and_a_dead_one_is_passed_over() {
 }
 
 #[test]
-fn a_latency_without_its_puts_is_a_failure() {
-    let server = running();
+fn watch_latency_fails_if_puts_fail() {
+    let server = start_server();
     let too_large = ["watch-latency", "--put-total", "2", "--val-size", "2000000"];
-    let output = bench_beside(&server, &too_large).wait_with_output().expect("failed to wait for oxetcd-bench");
+    let output = spawn_bench(&server, &too_large).wait_with_output().expect("failed to wait for oxetcd-bench");
     assert_eq!(output.status.code(), Some(1), "{}", text(&output));
     assert!(text(&output).contains("2 puts failed: etcdserver: request is too large"), "{}", text(&output));
 }
 
 #[test]
-fn completion_scripts_ask_the_program() {
+fn completion_script_calls_binary_for_candidates() {
     let script = bench(&["completion", "bash"]);
     assert!(text(&script).contains("complete -F __oxetcd-bench_complete oxetcd-bench"), "{}", text(&script));
     assert_eq!(text(&bench(&["__completeNoDesc", "txn-"])), "txn-mixed\ntxn-put\n:4\n\n");

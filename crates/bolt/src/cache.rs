@@ -13,7 +13,7 @@ use std::sync::Arc;
 type Pages = std::collections::HashMap<u64, Arc<Page>, FnvBuildHasher>;
 
 /// A full cache admits one in this many offered leaf pages.
-const OFFERED: u64 = 8;
+const ADMISSION_INTERVAL: u64 = 8;
 
 /// A cache of pages by page ID, limited by total size in bytes.
 #[derive(Debug)]
@@ -24,18 +24,18 @@ pub(crate) struct Cache {
     young_bytes: usize,
     retired: IntoValues<u64, Arc<Page>>,
     /// The most recent leaf page that was not admitted. It is kept because the next read may be for an adjacent key.
-    passing: Option<Arc<Page>>,
+    last_rejected: Option<Arc<Page>>,
     offers: u64,
 }
 
 impl Cache {
     pub fn new(budget: usize) -> Cache {
         let (young, old, retired) = (Pages::default(), Pages::default(), Pages::default().into_values());
-        Cache { budget, young, old, young_bytes: 0, retired, passing: None, offers: 0 }
+        Cache { budget, young, old, young_bytes: 0, retired, last_rejected: None, offers: 0 }
     }
 
     pub fn find(&mut self, id: u64) -> Option<Arc<Page>> {
-        if let Some(page) = self.young.get(&id).or(self.passing.as_ref().filter(|page| page.id == id)) {
+        if let Some(page) = self.young.get(&id).or(self.last_rejected.as_ref().filter(|page| page.id == id)) {
             return Some(page.clone());
         }
         let page = self.old.remove(&id)?;
@@ -63,15 +63,15 @@ impl Cache {
     /// Like [`Cache::insert`], but may reject a leaf page that is unlikely to be read again. Pages with overflow are always admitted, because the reader may abandon a large read and retry it on another thread.
     pub fn offer(&mut self, page: Arc<Page>) {
         self.offers += 1;
-        if self.old.is_empty() || !page.is_leaf() || page.overflow > 0 || self.offers.is_multiple_of(OFFERED) {
+        if self.old.is_empty() || !page.is_leaf() || page.overflow > 0 || self.offers.is_multiple_of(ADMISSION_INTERVAL) {
             return self.insert(page);
         }
-        self.passing = Some(page);
+        self.last_rejected = Some(page);
     }
 
     /// Removes a page from the cache, because its contents are about to change.
-    pub fn forget(&mut self, id: u64) {
-        self.passing.take_if(|page| page.id == id);
+    pub fn invalidate(&mut self, id: u64) {
+        self.last_rejected.take_if(|page| page.id == id);
         if let Some(page) = self.young.remove(&id) {
             self.young_bytes -= page.len();
         }
@@ -102,13 +102,13 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_is_read_once() {
+    fn working_set_within_budget_misses_once() {
         let mut cache = Cache::new(200 * SIZE);
         assert_eq!([0..100, 0..100].map(|ids| count_misses(&mut cache, ids)), [100, 0]);
     }
 
     #[test]
-    fn pages_are_freed_one_by_one_and_the_budget_holds() {
+    fn pages_are_freed_incrementally_within_budget() {
         let (mut cache, mut before) = (Cache::new(200 * SIZE), 0);
         for id in 0..5000 {
             misses(&mut cache, id);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_in_demand_get_into_a_full_cache_and_passers_by_do_not_drive_them_out() {
+    fn hot_pages_are_admitted_and_survive_cold_reads() {
         let mut cache = Cache::new(200 * SIZE);
         count_misses(&mut cache, 1000..2000);
         let rounds = (0..100).position(|_| count_misses(&mut cache, 0..48) == 0);
@@ -131,12 +131,12 @@ mod tests {
     }
 
     #[test]
-    fn a_leaf_that_is_not_taken_serves_its_neighbours_until_it_changes() {
+    fn last_rejected_leaf_is_served_until_invalidated() {
         let mut cache = Cache::new(200 * SIZE);
         count_misses(&mut cache, 1000..2000);
-        for id in 0..2 * OFFERED {
+        for id in 0..2 * ADMISSION_INTERVAL {
             assert_eq!([misses(&mut cache, id), misses(&mut cache, id)], [true, false]);
-            cache.forget(id);
+            cache.invalidate(id);
             assert!(cache.find(id).is_none(), "page {id} is still cached after invalidation");
         }
     }

@@ -22,26 +22,26 @@ pub(crate) fn reachable(db: &Inner, meta: &Meta) -> Result<Vec<(u64, u64)>, Erro
 }
 
 /// Returns the extents that are reachable from the older `meta` but are not in `used`, the current tree's extents. Unreadable pages are skipped, because they may have been overwritten.
-pub(crate) fn left_behind(db: &Inner, meta: &Meta, used: &[(u64, u64)]) -> Vec<(u64, u64)> {
-    let mut left = BTreeMap::new();
-    let mut waiting = vec![meta.root];
-    while let Some(id) = waiting.pop() {
+pub(crate) fn reachable_only_from(db: &Inner, meta: &Meta, used: &[(u64, u64)]) -> Vec<(u64, u64)> {
+    let mut extents = BTreeMap::new();
+    let mut stack = vec![meta.root];
+    while let Some(id) = stack.pop() {
         // Pages are copy-on-write, so a page shared by both trees has the same subtree in both.
         let at = used.partition_point(|(start, _)| *start <= id);
-        if at > 0 && used[at - 1].0 + used[at - 1].1 > id || left.contains_key(&id) {
+        if at > 0 && used[at - 1].0 + used[at - 1].1 > id || extents.contains_key(&id) {
             continue;
         }
-        let Ok(page) = db.page_in_passing(id, meta.hwm) else { continue };
+        let Ok(page) = db.page_for_scan(id, meta.hwm) else { continue };
         let len = 1 + u64::from(page.overflow);
-        let into_used = used.get(at).is_some_and(|(start, _)| *start < id + len);
-        let into_left = left.range(..id + len).next_back().is_some_and(|(start, n): (&u64, &u64)| start + n > id);
-        if into_used || into_left {
+        let overlaps_used = used.get(at).is_some_and(|(start, _)| *start < id + len);
+        let overlaps_found = extents.range(..id + len).next_back().is_some_and(|(start, n): (&u64, &u64)| start + n > id);
+        if overlaps_used || overlaps_found {
             continue;
         }
-        left.insert(id, len);
+        extents.insert(id, len);
         match page.is_leaf() {
-            false => waiting.extend((0..page.count()).map(|i| page.child(i))),
-            true => waiting.extend((0..page.count()).filter(|i| page.flags(*i) & BUCKET_FLAG != 0).filter_map(|i| {
+            false => stack.extend((0..page.count()).map(|i| page.child(i))),
+            true => stack.extend((0..page.count()).filter(|i| page.flags(*i) & BUCKET_FLAG != 0).filter_map(|i| {
                 match parse_bucket(page.id, &page.value(i)).ok()?.0 {
                     Root::Page(root) => Some(root),
                     Root::Inline(_) => None,
@@ -49,7 +49,7 @@ pub(crate) fn left_behind(db: &Inner, meta: &Meta, used: &[(u64, u64)]) -> Vec<(
             })),
         }
     }
-    left.into_iter().collect()
+    extents.into_iter().collect()
 }
 
 impl Walk<'_> {
@@ -58,7 +58,7 @@ impl Walk<'_> {
         if depth > DEPTH_MAX {
             return Err(Error::corrupt(id, 0, "the tree is too deep and probably contains a cycle"));
         }
-        let page = self.db.page_in_passing(id, self.hwm)?;
+        let page = self.db.page_for_scan(id, self.hwm)?;
         self.claim(&page)?;
         check_bounds(&page, low, high)?;
         if page.is_leaf() {
@@ -121,8 +121,8 @@ impl Db {
         drop(view);
         // A read-only handle has no freelist, so only the tree can be checked.
         if !self.0.options.read_only && used + free + 2 != meta.hwm {
-            let what = format!("page count mismatch: {used} in use and {free} free, but the high-water mark is {}", meta.hwm);
-            return Err(Error::corrupt(0, 0, what));
+            let reason = format!("page count mismatch: {used} in use and {free} free, but the high-water mark is {}", meta.hwm);
+            return Err(Error::corrupt(0, 0, reason));
         }
         Ok(())
     }

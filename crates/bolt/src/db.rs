@@ -2,8 +2,8 @@
 
 use crate::Error;
 use crate::cache::Cache;
-use crate::check::{left_behind, reachable};
-use crate::free::Free;
+use crate::check::{reachable_only_from, reachable};
+use crate::freelist::Freelist;
 use crate::page::{self, ELEMENT, FREELIST, HEADER, LEAF, Meta, NO_FREELIST, Page};
 use crate::sync::{Mutex, MutexGuard};
 use crate::tx::WriteTx;
@@ -59,7 +59,7 @@ type ReadAt = fn(&dyn File, &mut [u8], u64) -> io::Result<()>;
 
 pub(crate) struct State {
     pub meta: Meta,
-    pub free: Free,
+    pub free: Freelist,
     /// Number of open views per transaction ID.
     pub views: BTreeMap<u64, usize>,
     /// Length of the file prefix that is known to be allocated on disk, in bytes. The rest may be sparse.
@@ -88,29 +88,29 @@ impl Db {
         }
         if is_new(&*file, &options)? {
             if options.read_only {
-                return Err(Error::NotADatabase { path: path.to_path_buf(), what: "the file is empty".into() });
+                return Err(Error::NotADatabase { path: path.to_path_buf(), reason: "the file is empty".into() });
             }
             create(&*file, &options)?;
         }
-        let (meta, before) = read_metas(&*file, path)?;
+        let (meta, prev_meta) = read_metas(&*file, path)?;
         if !options.read_only && !options.no_sync {
-            settle(&disk, &*file, path, meta.page_size)?;
+            sync_on_open(&disk, &*file, path, meta.page_size)?;
         }
         let reserved = meta.hwm * u64::from(meta.page_size);
         let state =
-            State { meta, free: Free::default(), views: BTreeMap::new(), reserved, writing: false, poisoned: false };
+            State { meta, free: Freelist::default(), views: BTreeMap::new(), reserved, writing: false, poisoned: false };
         let cache = Mutex::new(Cache::new(options.cache_bytes));
         let page_size = meta.page_size as usize;
         let inner = Inner { file, path: path.to_path_buf(), page_size, options, state: Mutex::new(state), cache };
         let db = Db(Arc::new(inner));
         if !db.0.options.read_only {
-            db.rebuild_free(&meta, before.as_ref())?;
+            db.rebuild_freelist(&meta, prev_meta.as_ref())?;
         }
         Ok(db)
     }
 
     /// Rebuilds the freelist from the unreachable pages below the high-water mark. A persisted freelist is ignored and its pages are freed, because the next commit does not write one. Pages used only by `prev_meta` stay pending until that meta page is overwritten.
-    fn rebuild_free(&self, meta: &Meta, before: Option<&Meta>) -> Result<(), Error> {
+    fn rebuild_freelist(&self, meta: &Meta, prev_meta: Option<&Meta>) -> Result<(), Error> {
         let used = reachable(&self.0, meta)?;
         let stored = match meta.freelist {
             NO_FREELIST => 2..2,
@@ -119,21 +119,21 @@ impl Db {
         if used.iter().any(|&(start, len)| start < stored.end && stored.start < start + len) {
             return Err(Error::corrupt(stored.start, 0, "the stored freelist overlaps pages in use"));
         }
-        let apart = |&(start, len): &(u64, u64)| start >= stored.end || stored.start >= start + len;
-        let mut held = before.map_or(Vec::new(), |before| left_behind(&self.0, before, &used));
-        held.retain(|extent| apart(extent) && extent.0 + extent.1 <= meta.hwm);
-        let mut taken: Vec<(u64, u64)> = used.into_iter().chain(held.iter().copied()).collect();
+        let is_disjoint = |&(start, len): &(u64, u64)| start >= stored.end || stored.start >= start + len;
+        let mut pending = prev_meta.map_or(Vec::new(), |prev_meta| reachable_only_from(&self.0, prev_meta, &used));
+        pending.retain(|extent| is_disjoint(extent) && extent.0 + extent.1 <= meta.hwm);
+        let mut taken: Vec<(u64, u64)> = used.into_iter().chain(pending.iter().copied()).collect();
         taken.sort_unstable();
-        let mut free = Free::default();
+        let mut free = Freelist::default();
         let mut next = 2;
         for (start, len) in taken.into_iter().chain([(meta.hwm, 0)]) {
             free_without(&mut free, next, start, &stored);
             next = start + len;
         }
-        held.into_iter().for_each(|(start, len)| free.add_waiting(meta.txid, start, len));
+        pending.into_iter().for_each(|(start, len)| free.add_pending(meta.txid, start, len));
         if !stored.is_empty() {
             // The current meta page references the stored freelist, so its pages must be kept until a newer meta page is durable.
-            free.add_waiting(meta.txid + 1, stored.start, stored.end - stored.start);
+            free.add_pending(meta.txid + 1, stored.start, stored.end - stored.start);
         }
         self.0.state().free = free;
         Ok(())
@@ -178,7 +178,7 @@ impl Db {
 }
 
 /// Adds the pages in `[from, to)` to the freelist, except those in `taken`.
-fn free_without(free: &mut Free, from: u64, to: u64, taken: &std::ops::Range<u64>) {
+fn free_without(free: &mut Freelist, from: u64, to: u64, taken: &std::ops::Range<u64>) {
     let low = to.min(taken.start.max(from));
     free.add(from, low - from);
     let high = from.max(taken.end.min(to)).max(low);
@@ -203,7 +203,7 @@ fn is_new(file: &dyn File, options: &Options) -> Result<bool, Error> {
 /// Makes the opened file and its directory entry durable. A killed process may have left an unsynced commit, and building on it could overwrite pages that the last durable meta page still needs.
 ///
 /// The meta pages are rewritten first, because after a failed sync the kernel marks them clean and never writes them. All other pages were synced before a meta page referenced them.
-fn settle(disk: &SharedDisk, file: &dyn File, path: &Path, page_size: u32) -> Result<(), Error> {
+fn sync_on_open(disk: &SharedDisk, file: &dyn File, path: &Path, page_size: u32) -> Result<(), Error> {
     for at in [0, u64::from(page_size)] {
         let mut meta = [0; META_BYTES];
         let n = file.read_at(&mut meta, at).map_err(Error::io("read a meta page"))?;
@@ -269,17 +269,17 @@ fn read_metas(file: &dyn File, path: &Path) -> Result<(Meta, Option<Meta>), Erro
             found
         }
     };
-    let (meta, before) = match (first, second) {
+    let (meta, prev_meta) = match (first, second) {
         (Ok(a), Ok(b)) if b.txid > a.txid => Ok((b, Some(a))),
         (Ok(a), Ok(b)) => Ok((a, Some(b))),
         (Ok(m), Err(_)) | (Err(_), Ok(m)) => Ok((m, None)),
-        (Err(what), Err(_)) => Err(Error::NotADatabase { path: path.to_path_buf(), what: what.into() }),
+        (Err(reason), Err(_)) => Err(Error::NotADatabase { path: path.to_path_buf(), reason: reason.into() }),
     }?;
     if meta.hwm * u64::from(meta.page_size) > len {
-        let what = format!("file has {len} bytes, but pages up to {} are in use", meta.hwm);
-        return Err(Error::NotADatabase { path: path.to_path_buf(), what });
+        let reason = format!("file has {len} bytes, but pages up to {} are in use", meta.hwm);
+        return Err(Error::NotADatabase { path: path.to_path_buf(), reason });
     }
-    Ok((meta, before))
+    Ok((meta, prev_meta))
 }
 
 impl Inner {
@@ -291,8 +291,8 @@ impl Inner {
         self.cache.lock().expect("page cache mutex poisoned")
     }
 
-    pub fn forget(&self, page: u64) {
-        self.cache().forget(page);
+    pub fn invalidate(&self, page: u64) {
+        self.cache().invalidate(page);
     }
 
     /// Returns a branch or leaf page, including its overflow pages, and caches it. The page must lie below the high-water mark `hwm`.
@@ -301,28 +301,28 @@ impl Inner {
             return Ok(page);
         }
         let page = self.read(id, hwm)?;
-        self.keep(&page);
+        self.add_to_cache(&page);
         Ok(page)
     }
 
     /// Like `page`, but does not cache leaf pages, so that a scan does not evict hot pages.
-    pub fn page_in_passing(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
+    pub fn page_for_scan(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
         if let Some(page) = self.cached(id) {
             return Ok(page);
         }
         let page = self.read(id, hwm)?;
         if !page.is_leaf() {
-            self.keep(&page);
+            self.add_to_cache(&page);
         }
         Ok(page)
     }
 
     /// Like `page`, but fails with [`Error::NotInMemory`] instead of blocking on the disk.
-    pub fn page_at_once(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
+    pub fn try_page(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
         if let Some(page) = self.cached(id) {
             return Ok(page);
         }
-        let bytes = self.read_extent(id, hwm, |file, buf, at| match file.read_at_once(buf, at)? {
+        let bytes = self.read_extent(id, hwm, |file, buf, at| match file.try_read_at(buf, at)? {
             true => Ok(()),
             false => Err(io::ErrorKind::WouldBlock.into()),
         });
@@ -341,7 +341,7 @@ impl Inner {
         self.cache().find(id)
     }
 
-    fn keep(&self, page: &Arc<Page>) {
+    fn add_to_cache(&self, page: &Arc<Page>) {
         self.cache().insert(page.clone());
     }
 

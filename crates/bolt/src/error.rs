@@ -9,19 +9,19 @@ pub enum Error {
     Corrupt {
         page: u64,
         offset: usize,
-        what: String,
+        reason: String,
     },
     /// The file has no valid meta page. It is not a bbolt file, or both meta pages are corrupted.
     NotADatabase {
         path: PathBuf,
-        what: String,
+        reason: String,
     },
     /// Another process has the file open.
     Locked {
         path: PathBuf,
     },
     Io {
-        what: &'static str,
+        op: &'static str,
         source: std::io::Error,
     },
     /// The caller requested an invalid operation.
@@ -29,7 +29,7 @@ pub enum Error {
     /// The disk is full, and the commit needs `bytes` more bytes. The transaction is rolled back and the database remains usable: a smaller transaction may fit, and this one can be retried once there is free space.
     ///
     /// Pages freed by a commit become reusable after one more commit. An empty commit is enough, and succeeds on a full disk unless an old view pins all free pages.
-    NoRoom {
+    NoSpace {
         bytes: u64,
     },
     /// An earlier commit failed, so the durability of further writes cannot be guaranteed.
@@ -39,19 +39,19 @@ pub enum Error {
 }
 
 impl Error {
-    pub(crate) fn corrupt(page: u64, offset: usize, what: impl Into<String>) -> Error {
-        Error::Corrupt { page, offset, what: what.into() }
+    pub(crate) fn corrupt(page: u64, offset: usize, reason: impl Into<String>) -> Error {
+        Error::Corrupt { page, offset, reason: reason.into() }
     }
 
-    pub(crate) fn io(what: &'static str) -> impl FnOnce(std::io::Error) -> Error {
-        move |source| Error::Io { what, source }
+    pub(crate) fn io(op: &'static str) -> impl FnOnce(std::io::Error) -> Error {
+        move |source| Error::Io { op, source }
     }
 
     /// Like `io`, but maps a full disk to the recoverable `NoSpace`. Only for writes to new or free pages, where a failure does no harm.
-    pub(crate) fn no_room_or(what: &'static str, bytes: u64) -> impl FnOnce(std::io::Error) -> Error {
+    pub(crate) fn no_space_or_io(op: &'static str, bytes: u64) -> impl FnOnce(std::io::Error) -> Error {
         move |source| match disk::is_full(&source) {
-            true => Error::NoRoom { bytes },
-            false => Error::Io { what, source },
+            true => Error::NoSpace { bytes },
+            false => Error::Io { op, source },
         }
     }
 }
@@ -59,18 +59,18 @@ impl Error {
 impl std::fmt::Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Error::Corrupt { page, offset, what } => {
-                write!(f, "database file is corrupt: page {page}, offset {offset}: {what}; restore it from a snapshot")
+            Error::Corrupt { page, offset, reason } => {
+                write!(f, "database file is corrupt: page {page}, offset {offset}: {reason}; restore it from a snapshot")
             }
-            Error::NotADatabase { path, what } => {
-                write!(f, "{} is not a valid database file ({what}); restore it from a snapshot", path.display())
+            Error::NotADatabase { path, reason } => {
+                write!(f, "{} is not a valid database file ({reason}); restore it from a snapshot", path.display())
             }
             Error::Locked { path } => {
                 write!(f, "{} is locked: another process has it open; stop that process first", path.display())
             }
-            Error::Io { what, source } => write!(f, "{what}: {source}"),
-            Error::Misuse(what) => f.write_str(what),
-            Error::NoRoom { bytes } => {
+            Error::Io { op, source } => write!(f, "{op}: {source}"),
+            Error::Misuse(reason) => f.write_str(reason),
+            Error::NoSpace { bytes } => {
                 write!(f, "not enough disk space to grow the database file by {bytes} bytes; free some space")
             }
             Error::Poisoned => f.write_str("an earlier commit failed; the database must be reopened"),

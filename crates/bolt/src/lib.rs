@@ -17,22 +17,22 @@ mod cache;
 mod check;
 mod db;
 mod error;
-mod free;
-mod image;
+mod freelist;
+mod snapshot;
 mod node;
 mod page;
-mod rev;
+mod reverse;
 mod sync;
 mod tx;
 mod view;
 
 pub use db::{Db, Options};
 pub use error::Error;
-pub use image::Image;
-pub use node::{Fill, Judge, Verdict};
-pub use rev::RangeRev;
+pub use snapshot::DbSnapshot;
+pub use node::{Fill, SweepFilter, SweepAction};
+pub use reverse::RangeRev;
 pub use tx::WriteTx;
-pub use view::{Passing, Range, View};
+pub use view::{ScanReader, Range, View};
 
 /// Callback that background work invokes after each small step, with the number of bytes processed. It may block to yield to foreground requests.
-pub type Pace<'a> = &'a dyn Fn(usize);
+pub type YieldHook<'a> = &'a dyn Fn(usize);

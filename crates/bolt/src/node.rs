@@ -3,7 +3,7 @@
 use crate::page::{self, BRANCH, ELEMENT, HEADER, LEAF, Page};
 use crate::tx::Pages;
 use crate::view::DEPTH_MAX;
-use crate::{Error, Pace};
+use crate::{Error, YieldHook};
 use bytes::Bytes;
 
 /// Target fill level of the pages produced by a split.
@@ -27,7 +27,7 @@ impl Fill {
 
 /// The action that [`crate::WriteTx::sweep`] takes on a key-value pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum SweepAction {
     Keep,
     Delete,
     /// Keep this pair and end the sweep.
@@ -35,7 +35,7 @@ pub enum Verdict {
 }
 
 /// Callback that receives a key and its value and decides whether a sweep deletes them.
-pub type Judge<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Verdict;
+pub type SweepFilter<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> SweepAction;
 
 #[derive(Debug)]
 pub(crate) struct Item {
@@ -160,22 +160,22 @@ impl Node {
     }
 
     /// Sweeps the subtree of this node. See [`Child::sweep`].
-    fn sweep(&mut self, pages: &mut Pages, from: &[u8], judge: Judge<'_>, depth: usize) -> Result<bool, Error> {
+    fn sweep(&mut self, pages: &mut Pages, from: &[u8], filter: SweepFilter<'_>, depth: usize) -> Result<bool, Error> {
         if depth > DEPTH_MAX {
             return Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"));
         }
         let mut stopped = false;
         match &mut self.kind {
             Kind::Leaf(items) => items.retain(|item| {
-                let verdict = if stopped || item.key < from { Verdict::Keep } else { judge(&item.key, &item.value) };
-                stopped |= verdict == Verdict::Stop;
-                self.unbalanced |= verdict == Verdict::Delete;
-                verdict != Verdict::Delete
+                let action = if stopped || item.key < from { SweepAction::Keep } else { filter(&item.key, &item.value) };
+                stopped |= action == SweepAction::Stop;
+                self.unbalanced |= action == SweepAction::Delete;
+                action != SweepAction::Delete
             }),
             Kind::Branch(children) => {
                 let first = child_index(children, from);
                 for (_, child) in &mut children[first..] {
-                    stopped = child.sweep(pages, from, judge, depth + 1)?;
+                    stopped = child.sweep(pages, from, filter, depth + 1)?;
                     self.unbalanced |= matches!(child, Child::Node(node) if node.unbalanced);
                     if stopped {
                         break;
@@ -205,7 +205,7 @@ impl Node {
     }
 
     /// Merges children that became small and drops empty ones, from the leaves up.
-    pub fn rebalance(&mut self, pages: &mut Pages, pace: Pace<'_>) -> Result<(), Error> {
+    pub fn rebalance(&mut self, pages: &mut Pages, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         let Kind::Branch(children) = &mut self.kind else { return Ok(()) };
         if !self.unbalanced {
             return Ok(());
@@ -213,10 +213,10 @@ impl Node {
         // Rebalance all children first, because a merge adopts a sibling's children without revisiting them.
         for (_, child) in children.iter_mut() {
             if let Child::Node(node) = child {
-                node.rebalance(pages, pace)?;
+                node.rebalance(pages, yield_hook)?;
             }
         }
-        merge_small(children, pages, pace)
+        merge_small(children, pages, yield_hook)
     }
 
     fn append(&mut self, other: Node) -> Result<(), Error> {
@@ -236,14 +236,14 @@ impl Node {
     }
 
     /// Splits and writes the node and its modified descendants. Returns the first key and page ID of each resulting node, or nothing if the node is empty.
-    pub fn spill(self, pages: &mut Pages, fill: Fill, pace: Pace<'_>) -> Result<Vec<(Bytes, u64)>, Error> {
+    pub fn spill(self, pages: &mut Pages, fill: Fill, yield_hook: YieldHook<'_>) -> Result<Vec<(Bytes, u64)>, Error> {
         let size = pages.page_size();
-        let pieces = match self.kind {
+        let splits = match self.kind {
             Kind::Leaf(items) => {
                 let lens: Vec<usize> = items.iter().map(|i| ELEMENT + i.key.len() + i.value.len()).collect();
                 let mut items = items.into_iter();
-                let cuts = split(&lens, size, fill);
-                cuts.into_iter().map(|n| Kind::Leaf(items.by_ref().take(n).collect())).collect::<Vec<_>>()
+                let counts = split(&lens, size, fill);
+                counts.into_iter().map(|n| Kind::Leaf(items.by_ref().take(n).collect())).collect::<Vec<_>>()
             }
             Kind::Branch(children) => {
                 let mut spilled = Vec::with_capacity(children.len());
@@ -251,23 +251,23 @@ impl Node {
                     match child {
                         Child::Page(id) => spilled.push((key, Child::Page(id))),
                         Child::Node(node) => {
-                            let parts = node.spill(pages, fill, pace)?;
+                            let parts = node.spill(pages, fill, yield_hook)?;
                             spilled.extend(parts.into_iter().map(|(key, id)| (key, Child::Page(id))));
                         }
                     }
                 }
                 let lens: Vec<usize> = spilled.iter().map(|(key, _)| ELEMENT + key.len()).collect();
                 let mut spilled = spilled.into_iter();
-                let cuts = split(&lens, size, fill);
-                cuts.into_iter().map(|n| Kind::Branch(spilled.by_ref().take(n).collect())).collect()
+                let counts = split(&lens, size, fill);
+                counts.into_iter().map(|n| Kind::Branch(spilled.by_ref().take(n).collect())).collect()
             }
         };
-        let mut written = Vec::with_capacity(pieces.len());
-        for kind in pieces {
+        let mut written = Vec::with_capacity(splits.len());
+        for kind in splits {
             let node = Node { kind, unbalanced: false };
             if node.len() > 0 {
                 written.push((node.first_key(), node.write(pages)));
-                pace(size);
+                yield_hook(size);
             }
         }
         Ok(written)
@@ -288,7 +288,7 @@ impl Node {
             Kind::Leaf(items) => {
                 for (i, item) in items.iter().enumerate() {
                     let at = HEADER + i * ELEMENT;
-                    words(
+                    put_words(
                         &mut out,
                         at,
                         [item.flags, (data - at) as u32, item.key.len() as u32, item.value.len() as u32],
@@ -305,7 +305,7 @@ impl Node {
                         return Err(Error::Misuse("a child was not written before its parent"));
                     };
                     let at = HEADER + i * ELEMENT;
-                    words(&mut out, at, [(data - at) as u32, key.len() as u32, *child as u32, (*child >> 32) as u32]);
+                    put_words(&mut out, at, [(data - at) as u32, key.len() as u32, *child as u32, (*child >> 32) as u32]);
                     out[data..data + key.len()].copy_from_slice(key);
                     data += key.len();
                 }
@@ -317,13 +317,13 @@ impl Node {
 
 impl Child {
     /// Deletes the pairs selected by `filter`, starting at key `from`. Returns whether the filter stopped the sweep. A page is rewritten only if something in its subtree is deleted.
-    pub fn sweep(&mut self, pages: &mut Pages, from: &[u8], judge: Judge<'_>, depth: usize) -> Result<bool, Error> {
+    pub fn sweep(&mut self, pages: &mut Pages, from: &[u8], filter: SweepFilter<'_>, depth: usize) -> Result<bool, Error> {
         let page = match self {
-            Child::Node(node) => return node.sweep(pages, from, judge, depth),
+            Child::Node(node) => return node.sweep(pages, from, filter, depth),
             Child::Page(id) => pages.read(*id)?,
         };
         let mut node = Node::decode(&page);
-        let stopped = node.sweep(pages, from, judge, depth)?;
+        let stopped = node.sweep(pages, from, filter, depth)?;
         if node.unbalanced {
             pages.free(&page);
             *self = Child::Node(Box::new(node));
@@ -332,10 +332,10 @@ impl Child {
     }
 }
 
-fn merge_small(children: &mut Vec<(Bytes, Child)>, pages: &mut Pages, pace: Pace<'_>) -> Result<(), Error> {
+fn merge_small(children: &mut Vec<(Bytes, Child)>, pages: &mut Pages, yield_hook: YieldHook<'_>) -> Result<(), Error> {
     let mut at = 0;
     while at < children.len() {
-        pace(pages.page_size() / 4);
+        yield_hook(pages.page_size() / 4);
         match &children[at].1 {
             Child::Node(node) if node.len() == 0 => {
                 children.remove(at);
@@ -356,7 +356,7 @@ fn merge_small(children: &mut Vec<(Bytes, Child)>, pages: &mut Pages, pace: Pace
     Ok(())
 }
 
-fn words(out: &mut [u8], at: usize, words: [u32; 4]) {
+fn put_words(out: &mut [u8], at: usize, words: [u32; 4]) {
     for (i, word) in words.into_iter().enumerate() {
         out[at + 4 * i..at + 4 * i + 4].copy_from_slice(&word.to_le_bytes());
     }
@@ -380,7 +380,7 @@ pub(crate) fn load<'a>(child: &'a mut Child, pages: &mut Pages) -> Result<&'a mu
 /// Returns the number of elements for each page of a split. Each page gets at least two elements and is filled according to `fill`.
 fn split(lens: &[usize], page_size: usize, fill: Fill) -> Vec<usize> {
     const KEYS_MIN: usize = 2;
-    let mut cuts = Vec::new();
+    let mut counts = Vec::new();
     let mut start = 0;
     let mut rest: usize = HEADER + lens.iter().sum::<usize>();
     while lens.len() - start > 2 * KEYS_MIN && rest >= page_size {
@@ -393,10 +393,10 @@ fn split(lens: &[usize], page_size: usize, fill: Fill) -> Vec<usize> {
             size += len;
             n += 1;
         }
-        cuts.push(n);
+        counts.push(n);
         start += n;
         rest = rest - size + HEADER;
     }
-    cuts.push(lens.len() - start);
-    cuts
+    counts.push(lens.len() - start);
+    counts
 }

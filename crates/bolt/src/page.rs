@@ -195,7 +195,7 @@ impl Page {
     }
 
     fn check_elements(&self) -> Result<(), Error> {
-        let mut before = None;
+        let mut prev = None;
         for i in 0..self.count {
             let at = HEADER + i * ELEMENT;
             let (start, klen, vlen) = self.extent(i);
@@ -203,7 +203,7 @@ impl Page {
                 return Err(Error::corrupt(self.id, at, format!("element {i} points outside the page")));
             }
             let key = &self.bytes[start..start + klen];
-            if before.replace(key).is_some_and(|before| compare(before, key).is_ge()) {
+            if prev.replace(key).is_some_and(|prev| compare(prev, key).is_ge()) {
                 return Err(Error::corrupt(self.id, at, format!("key {i} is not greater than the previous key")));
             }
         }
@@ -280,7 +280,7 @@ mod tests {
     use crate::node::{Item, Kind, Node};
 
     #[test]
-    fn overflow_pages_are_those_that_some_bbolt_would_take() {
+    fn overflow_check_accepts_only_counts_that_bbolt_writes() {
         const SIZE: usize = 4096;
         for (value, pages) in [(0, 1), (SIZE, 2), (2 * SIZE, 3), (3 * SIZE - 34, 3), (3 * SIZE - 33, 4)] {
             let item = Item { key: "k".into(), value: vec![0; value].into(), flags: 0 };
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_meta_whose_numbers_leave_no_room_is_none() {
+    fn meta_with_out_of_range_fields_is_rejected() {
         let meta = Meta { page_size: 4096, root: 3, sequence: 0, freelist: 2, hwm: 4, txid: 1 };
         assert_eq!(Meta::parse(&meta.encode(0)), Ok(meta));
         let last = Meta { txid: u64::MAX, ..meta };

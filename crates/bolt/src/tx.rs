@@ -1,11 +1,11 @@
 //! Copy-on-write transactions. A commit syncs the data pages, then the meta page.
 
 use crate::db::Inner;
-use crate::free::Lent;
-use crate::node::{Child, Fill, Item, Judge, Kind, Node};
+use crate::freelist::TxFreelist;
+use crate::node::{Child, Fill, Item, SweepFilter, Kind, Node};
 use crate::page::{BUCKET_FLAG, ELEMENT, HEADER, Meta, NO_FREELIST, Page};
 use crate::view::{DEPTH_MAX, Root, parse_bucket};
-use crate::{Db, Error, Options, Pace, View};
+use crate::{Db, Error, Options, YieldHook, View};
 use bytes::Bytes;
 use disk::SharedDisk;
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ const COPY_BYTES: usize = 16 << 20;
 pub(crate) struct Pages {
     db: Arc<Inner>,
     hwm: u64,
-    free: Lent,
+    free: TxFreelist,
     /// Nodes to write, by page ID. Each is encoded only when written, to avoid holding a second copy of all changes in memory.
     dirty: BTreeMap<u64, Node>,
     committed: bool,
@@ -69,13 +69,13 @@ impl Pages {
     }
 
     pub fn read(&self, id: u64) -> Result<Arc<Page>, Error> {
-        self.db.page_in_passing(id, self.hwm)
+        self.db.page_for_scan(id, self.hwm)
     }
 
     pub fn free(&mut self, page: &Page) {
         if page.is_leaf() {
             // Only older views can still read this page. Evict it so that writes do not fill the cache with stale pages.
-            self.db.forget(page.id);
+            self.db.invalidate(page.id);
         }
         self.free.free_later(page.id, 1 + u64::from(page.overflow));
     }
@@ -117,7 +117,7 @@ impl Drop for Pages {
         if !self.committed {
             let extents = std::mem::take(&mut self.free).undo();
             let mut state = self.db.state();
-            state.free.take_back(extents);
+            state.free.rollback(extents);
             state.writing = false;
         }
     }
@@ -158,7 +158,7 @@ impl WriteTx {
             // The previous meta page is the fallback if the latest one is corrupted. Unlike bbolt, do not reuse the pages of its tree until it is overwritten.
             let oldest = oldest.min(newest.saturating_sub(1));
             let oldest = if failpoint::mutant!("pagesTakenFromViews") { newest } else { oldest };
-            (state.meta, state.free.lend(oldest))
+            (state.meta, state.free.begin(oldest))
         };
         let mut pages = Pages { db: db.clone(), hwm: meta.hwm, free, dirty: BTreeMap::new(), committed: false };
         pages.free.release(released);
@@ -260,12 +260,12 @@ impl WriteTx {
     }
 
     /// Passes each pair from key `from` onward to `filter` in ascending order, and deletes those it selects. Partially emptied pages stay in memory until the commit, which merges underfull pages and splits them according to [`Fill::Append`].
-    pub fn sweep(&mut self, bucket: &[u8], from: &[u8], judge: Judge<'_>) -> Result<(), Error> {
+    pub fn sweep(&mut self, bucket: &[u8], from: &[u8], filter: SweepFilter<'_>) -> Result<(), Error> {
         self.bucket(bucket)?;
         let bucket = self.buckets.get_mut(bucket).ok_or(Error::Misuse("no such bucket"))?;
         bucket.fill = Fill::Append;
         bucket.changed = true;
-        bucket.root.sweep(&mut self.pages, from, judge, 0).map(drop)
+        bucket.root.sweep(&mut self.pages, from, filter, 0).map(drop)
     }
 
     /// Commits the transaction durably. On error, the file still contains the previous state.
@@ -273,39 +273,39 @@ impl WriteTx {
     /// # Errors
     /// After `Error::NoSpace`, the transaction is rolled back and can be retried. After any other error, the database must be reopened.
     pub fn commit(self) -> Result<(), Error> {
-        self.commit_paced(&|_| ())
+        self.commit_throttled(&|_| ())
     }
 
     /// Like `commit`, but calls `yield_hook` between steps so that the work can be throttled.
-    pub fn commit_paced(mut self, pace: Pace<'_>) -> Result<(), Error> {
-        let outcome = self.write_out(pace);
-        match outcome {
+    pub fn commit_throttled(mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+        let result = self.write_out(yield_hook);
+        match result {
             Ok(meta) => self.pages.commit(meta),
-            Err(Error::NoRoom { .. }) => {}
+            Err(Error::NoSpace { .. }) => {}
             Err(_) => self.db.state().poisoned = true,
         }
-        outcome.map(drop)
+        result.map(drop)
     }
 
-    fn write_out(&mut self, pace: Pace<'_>) -> Result<Meta, Error> {
+    fn write_out(&mut self, yield_hook: YieldHook<'_>) -> Result<Meta, Error> {
         for (name, bucket) in std::mem::take(&mut self.buckets) {
             if bucket.changed {
-                let value = self.spill_bucket(bucket, pace)?;
+                let value = self.spill_bucket(bucket, yield_hook)?;
                 self.root.put(&mut self.pages, Item { key: name, value, flags: BUCKET_FLAG })?;
             }
         }
         let root = std::mem::replace(&mut self.root, Node::empty());
-        let root = match spill_tree(root, &mut self.pages, Fill::Half, pace)? {
+        let root = match spill_tree(root, &mut self.pages, Fill::Half, yield_hook)? {
             Child::Page(id) => id,
             Child::Node(node) => node.write(&mut self.pages),
         };
         let meta = Meta { root, freelist: NO_FREELIST, hwm: self.pages.hwm, txid: self.meta.txid + 1, ..self.meta };
-        self.write_pages(&meta, pace)?;
+        self.write_pages(&meta, yield_hook)?;
         Ok(meta)
     }
 
     /// Writes the bucket's tree and returns the bucket header, followed by the inline page if the bucket is small.
-    fn spill_bucket(&mut self, bucket: Bucket, pace: Pace<'_>) -> Result<Bytes, Error> {
+    fn spill_bucket(&mut self, bucket: Bucket, yield_hook: YieldHook<'_>) -> Result<Bytes, Error> {
         let header = |root: u64| {
             let mut value = root.to_le_bytes().to_vec();
             value.extend(bucket.sequence.to_le_bytes());
@@ -315,7 +315,7 @@ impl WriteTx {
             Child::Page(id) => return Ok(header(id).into()),
             Child::Node(node) => *node,
         };
-        match spill_tree(node, &mut self.pages, bucket.fill, pace)? {
+        match spill_tree(node, &mut self.pages, bucket.fill, yield_hook)? {
             Child::Page(id) => Ok(header(id).into()),
             Child::Node(node) if fits_inline(&node, self.db.page_size) => {
                 let mut value = header(0);
@@ -326,7 +326,7 @@ impl WriteTx {
         }
     }
 
-    fn write_pages(&mut self, meta: &Meta, pace: Pace<'_>) -> Result<(), Error> {
+    fn write_pages(&mut self, meta: &Meta, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         let size = self.db.page_size as u64;
         self.reserve(meta.hwm * size)?;
         let dirty = std::mem::take(&mut self.pages.dirty);
@@ -334,9 +334,9 @@ impl WriteTx {
         let (mut at, mut unsynced) = (0, 0);
         for (id, node) in dirty {
             let bytes = node.encode(id, self.db.page_size)?;
-            self.db.forget(id);
+            self.db.invalidate(id);
             for inner in 1..bytes.len() as u64 / size {
-                self.db.forget(id + inner);
+                self.db.invalidate(id + inner);
             }
             if !run.is_empty() && (at + run.len() as u64 != id * size || run.len() >= WRITE_MAX) {
                 self.write_run(&run, at)?;
@@ -350,7 +350,7 @@ impl WriteTx {
             if run.is_empty() {
                 at = id * size;
             }
-            pace(bytes.len());
+            yield_hook(bytes.len());
             run.extend(bytes);
         }
         if !run.is_empty() {
@@ -369,7 +369,7 @@ impl WriteTx {
 
     /// Writes pages that no meta page references yet. A full disk is detected here if the file system cannot preallocate, or needs new space for overwrites as btrfs does.
     fn write_run(&self, run: &[u8], at: u64) -> Result<(), Error> {
-        self.db.file.write_at(run, at).map_err(Error::no_room_or("write pages", run.len() as u64))
+        self.db.file.write_at(run, at).map_err(Error::no_space_or_io("write pages", run.len() as u64))
     }
 
     fn sync(&self) -> Result<(), Error> {
@@ -388,11 +388,11 @@ impl WriteTx {
         failpoint::point!("lackOfDiskSpace", |v| return Err(Error::io("grow the database file")(injected(&v))));
         failpoint::point!("resizeFileError", |v| return Err(Error::io("grow the database file")(injected(&v))));
         let len = self.db.file.len().map_err(Error::io("stat the database file"))?;
-        let ample = if needed <= len { len.min(grown(needed)) } else { grown(needed) };
-        for enough in [ample, needed] {
-            match self.db.file.allocate(enough) {
+        let preferred = if needed <= len { len.min(grown_size(needed)) } else { grown_size(needed) };
+        for target in [preferred, needed] {
+            match self.db.file.allocate(target) {
                 Ok(()) => {
-                    self.db.state().reserved = enough;
+                    self.db.state().reserved = target;
                     return Ok(());
                 }
                 Err(e) if disk::is_full(&e) => {}
@@ -401,12 +401,12 @@ impl WriteTx {
             // Release the partial allocation. If that fails, the next attempt reuses the space.
             drop(self.db.file.set_len(len));
         }
-        Err(Error::NoRoom { bytes: needed - reserved })
+        Err(Error::NoSpace { bytes: needed - reserved })
     }
 }
 
 /// Returns the size to grow the file to so that it holds at least `needed` bytes.
-fn grown(needed: u64) -> u64 {
+fn grown_size(needed: u64) -> u64 {
     match needed > GROWTH_MAX {
         true => needed.next_multiple_of(GROWTH_MAX),
         false => needed.next_power_of_two(),
@@ -445,8 +445,8 @@ fn find(root: &mut Node, pages: &mut Pages, key: &[u8]) -> Result<Option<Bytes>,
 }
 
 /// Rebalances, splits and writes the tree until a single root remains. Returns the root's page, or an unwritten leaf node that needs no split.
-fn spill_tree(mut node: Node, pages: &mut Pages, fill: Fill, pace: Pace<'_>) -> Result<Child, Error> {
-    node.rebalance(pages, pace)?;
+fn spill_tree(mut node: Node, pages: &mut Pages, fill: Fill, yield_hook: YieldHook<'_>) -> Result<Child, Error> {
+    node.rebalance(pages, yield_hook)?;
     loop {
         match &mut node.kind {
             Kind::Branch(children) if children.is_empty() => return Ok(Child::Node(Box::new(Node::empty()))),
@@ -457,12 +457,12 @@ fn spill_tree(mut node: Node, pages: &mut Pages, fill: Fill, pace: Pace<'_>) -> 
                     continue;
                 }
             },
-            Kind::Leaf(items) if items.len() <= 4 || fits_a_page(items, pages.page_size()) => {
+            Kind::Leaf(items) if items.len() <= 4 || fits_in_page(items, pages.page_size()) => {
                 return Ok(Child::Node(Box::new(node)));
             }
             _ => {}
         }
-        let parts = node.spill(pages, fill, pace)?;
+        let parts = node.spill(pages, fill, yield_hook)?;
         match parts.as_slice() {
             [] => return Ok(Child::Node(Box::new(Node::empty()))),
             [(_, id)] => return Ok(Child::Page(*id)),
@@ -474,7 +474,7 @@ fn spill_tree(mut node: Node, pages: &mut Pages, fill: Fill, pace: Pace<'_>) -> 
 }
 
 /// Returns whether a leaf fits in one page without a split.
-fn fits_a_page(items: &[Item], page_size: usize) -> bool {
+fn fits_in_page(items: &[Item], page_size: usize) -> bool {
     HEADER + items.iter().map(|i| ELEMENT + i.key.len() + i.value.len()).sum::<usize>() < page_size
 }
 
@@ -488,7 +488,7 @@ fn fits_inline(node: &Node, page_size: usize) -> bool {
 
 impl Db {
     /// Copies all buckets to `target` in key order with densely packed pages. This implements defrag. The target is durable on return.
-    pub fn copy_to(&self, target: &Db, pace: Pace<'_>) -> Result<(), Error> {
+    pub fn copy_to(&self, target: &Db, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         let view = self.view();
         for name in view.buckets()? {
             let mut tx = target.begin()?;
@@ -502,18 +502,18 @@ impl Db {
                 }
                 keys += 1;
                 bytes += key.len() + value.len();
-                pace(key.len() + value.len());
+                yield_hook(key.len() + value.len());
                 tx.put(&name, key, value, Fill::Append)?;
                 if keys == COPY_KEYS || bytes >= COPY_BYTES {
-                    tx.commit_paced(pace)?;
+                    tx.commit_throttled(yield_hook)?;
                     (keys, bytes) = (0, 0);
                     tx = target.begin()?;
                 }
             }
-            tx.commit_paced(pace)?;
+            tx.commit_throttled(yield_hook)?;
         }
         // Commit once more so that both meta pages describe the complete copy. Otherwise, falling back to the older meta page would expose a partial copy.
-        target.begin()?.commit_paced(pace)
+        target.begin()?.commit_throttled(yield_hook)
     }
 
     /// Runs [`Db::copy_to`] into a new file with the same page size. `path` must not exist. The file is durable and closed on return.

@@ -2,9 +2,9 @@
 
 use crate::Error;
 use crate::db::Inner;
-use crate::image::Image;
+use crate::snapshot::DbSnapshot;
 use crate::page::{BUCKET_FLAG, Meta, Page, u64_at};
-use crate::rev::RangeRev;
+use crate::reverse::RangeRev;
 use bytes::Bytes;
 use std::io;
 use std::ops::Bound;
@@ -15,9 +15,9 @@ pub(crate) const DEPTH_MAX: usize = 64;
 
 /// An immutable view of one commit. Its pages are not reused until the last clone is dropped.
 #[derive(Clone)]
-pub struct View(Arc<Registered>);
+pub struct View(Arc<ViewInner>);
 
-struct Registered {
+struct ViewInner {
     db: Arc<Inner>,
     meta: Meta,
     free_pages: u64,
@@ -25,7 +25,7 @@ struct Registered {
     roots: OnceLock<Vec<(Bytes, Root)>>,
 }
 
-impl Drop for Registered {
+impl Drop for ViewInner {
     fn drop(&mut self) {
         let mut state = self.db.state();
         if let Some(n) = state.views.get_mut(&self.meta.txid) {
@@ -94,7 +94,7 @@ impl View {
             *state.views.entry(meta.txid).or_insert(0) += 1;
             (meta, state.free.pages())
         };
-        View(Arc::new(Registered { db, meta, free_pages, roots: OnceLock::new() }))
+        View(Arc::new(ViewInner { db, meta, free_pages, roots: OnceLock::new() }))
     }
 
     pub fn txid(&self) -> u64 {
@@ -115,17 +115,17 @@ impl View {
         self.0.db.page(id, self.0.meta.hwm)
     }
 
-    fn page_at_once(&self, id: u64) -> Result<Arc<Page>, Error> {
-        self.0.db.page_at_once(id, self.0.meta.hwm)
+    fn try_page(&self, id: u64) -> Result<Arc<Page>, Error> {
+        self.0.db.try_page(id, self.0.meta.hwm)
     }
 
-    pub(crate) fn page_in_passing(&self, id: u64) -> Result<Arc<Page>, Error> {
-        self.0.db.page_in_passing(id, self.0.meta.hwm)
+    pub(crate) fn page_for_scan(&self, id: u64) -> Result<Arc<Page>, Error> {
+        self.0.db.page_for_scan(id, self.0.meta.hwm)
     }
 
     pub(crate) fn load(&self, root: &Root) -> Result<Arc<Page>, Error> {
         match root {
-            Root::Page(id) => self.page_in_passing(*id),
+            Root::Page(id) => self.page_for_scan(*id),
             Root::Inline(page) => Ok(page.clone()),
         }
     }
@@ -188,17 +188,17 @@ impl View {
     }
 
     /// Like `get`, but fails with [`Error::NotInMemory`] instead of blocking on the disk.
-    pub fn get_at_once(&self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, Error> {
+    pub fn try_get(&self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, Error> {
         let roots = self.0.roots.get().ok_or(Error::NotInMemory)?;
         match root_of(roots, bucket) {
-            Some(root) => Ok(self.find(root, key, View::page_at_once)?.map(|(value, _)| value)),
+            Some(root) => Ok(self.find(root, key, View::try_page)?.map(|(value, _)| value)),
             None => Ok(None),
         }
     }
 
     /// Returns a reader for one-time lookups of many nearby keys in a bucket. Unlike [`View::get`], it does not cache leaf pages.
-    pub fn passing(&self, bucket: &[u8]) -> Result<Passing<'_>, Error> {
-        Ok(Passing { view: self, root: self.bucket(bucket)?, leaf: None })
+    pub fn scan_reader(&self, bucket: &[u8]) -> Result<ScanReader<'_>, Error> {
+        Ok(ScanReader { view: self, root: self.bucket(bucket)?, leaf: None })
     }
 
     /// Iterates over the bucket's pairs within the bounds in ascending order. The iterator is empty if the bucket does not exist.
@@ -229,7 +229,7 @@ impl View {
 
     /// Streams the database as bbolt's `Tx.WriteTo` does: two metas, then all pages below the high-water mark.
     pub fn write_to(&self, out: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<(), Error> {
-        self.image().for_each_piece(0, &mut |piece, _| out(piece).map_err(Error::io("write a database snapshot")))
+        self.db_snapshot().for_each_chunk(0, &mut |chunk, _| out(chunk).map_err(Error::io("write a database snapshot")))
     }
 
     /// Returns the pair with the greatest key in the bucket.
@@ -238,8 +238,8 @@ impl View {
     }
 
     /// Returns a database snapshot of this view, with the same bytes that bbolt's `Tx.WriteTo` writes.
-    pub fn image(&self) -> Image {
-        Image::of(self.clone())
+    pub fn db_snapshot(&self) -> DbSnapshot {
+        DbSnapshot::new(self.clone())
     }
 
     pub(crate) fn meta(&self) -> Meta {
@@ -247,8 +247,8 @@ impl View {
     }
 
     /// Returns the size in bytes of the pages that later transactions freed but that this view and older ones still pin.
-    pub(crate) fn held_bytes(&self) -> u64 {
-        let pages = self.0.db.state().free.held(self.0.meta.txid);
+    pub(crate) fn pinned_bytes(&self) -> u64 {
+        let pages = self.0.db.state().free.pinned(self.0.meta.txid);
         pages * self.0.db.page_size as u64
     }
 
@@ -260,14 +260,14 @@ impl View {
 
 /// Looks up keys in a bucket without adding leaf pages to the cache. Created by `View::scan_reader`.
 #[derive(Debug)]
-pub struct Passing<'a> {
+pub struct ScanReader<'a> {
     view: &'a View,
     root: Option<&'a Root>,
     /// The leaf page of the previous lookup.
     leaf: Option<Arc<Page>>,
 }
 
-impl Passing<'_> {
+impl ScanReader<'_> {
     /// Returns the value of `key`, or `None` if the bucket or the key does not exist.
     pub fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let Some(root) = self.root else { return Ok(None) };
@@ -275,7 +275,7 @@ impl Passing<'_> {
         if let Some(value) = self.leaf.as_ref().and_then(value) {
             return Ok(Some(value));
         }
-        Ok(value(self.leaf.insert(self.view.leaf(root, key, View::page_in_passing)?)))
+        Ok(value(self.leaf.insert(self.view.leaf(root, key, View::page_for_scan)?)))
     }
 }
 
@@ -290,13 +290,13 @@ pub struct Range {
     failed: bool,
 }
 
-fn own(bound: Bound<&[u8]>) -> Bound<Vec<u8>> {
+fn owned_bound(bound: Bound<&[u8]>) -> Bound<Vec<u8>> {
     bound.map(<[u8]>::to_vec)
 }
 
 impl Range {
     fn new(view: View, root: Option<Root>, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Range {
-        Range { view, root, start: own(start), end: own(end), stack: Vec::new(), failed: false }
+        Range { view, root, start: owned_bound(start), end: owned_bound(end), stack: Vec::new(), failed: false }
     }
 
     /// Returns the next key, value and element flags.
@@ -314,7 +314,7 @@ impl Range {
             let (page, at) = (page.clone(), *next);
             *next += 1;
             if !page.is_leaf() {
-                let child = self.view.page_in_passing(page.child(at))?;
+                let child = self.view.page_for_scan(page.child(at))?;
                 self.descend(child, false)?;
                 continue;
             }
@@ -347,7 +347,7 @@ impl Range {
                 self.stack.push((page, from));
                 return Ok(());
             }
-            let child = self.view.page_in_passing(page.child(from))?;
+            let child = self.view.page_for_scan(page.child(from))?;
             self.stack.push((page, from + 1));
             page = child;
         }

@@ -41,7 +41,7 @@ fn content(db: &Db) -> State {
 }
 
 /// Returns a database whose keys were overwritten several times, so that it has free pages.
-fn used(disk: &SimDisk) -> Db {
+fn db_with_free_pages(disk: &SimDisk) -> Db {
     let db = open(disk);
     b"abcd".iter().for_each(|byte| put(&db, 0..200, *byte).unwrap());
     db
@@ -52,15 +52,15 @@ fn file_len(disk: &SimDisk) -> usize {
 }
 
 #[test]
-fn a_commit_without_room_changes_nothing_and_can_be_made_later() {
+fn commit_on_full_disk_rolls_back_and_can_be_retried() {
     for reopened in [false, true] {
         let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
-        let mut db = used(&disk);
+        let mut db = db_with_free_pages(&disk);
         let before = (content(&db), db.size(), db.in_use_bytes(), file_len(&disk));
         disk.inject(Fault::Full(0));
         for _ in 0..3 {
             let refused = put(&db, 100..5000, b'x').unwrap_err();
-            assert!(matches!(refused, Error::NoRoom { bytes: 1_000_000.. }), "{refused}");
+            assert!(matches!(refused, Error::NoSpace { bytes: 1_000_000.. }), "{refused}");
             assert!(before == (content(&db), db.size(), db.in_use_bytes(), file_len(&disk)));
             if reopened {
                 drop(db);
@@ -80,15 +80,15 @@ fn a_commit_without_room_changes_nothing_and_can_be_made_later() {
 }
 
 #[test]
-fn the_last_room_of_a_disk_is_used() {
+fn file_grows_by_exact_amount_when_disk_is_nearly_full() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
-    let db = used(&disk);
+    let db = db_with_free_pages(&disk);
     disk.inject(Fault::Full(0));
-    let mut room = 0;
+    let mut free_bytes = 0;
     while let Err(e) = put(&db, 1000..12_000, b'y') {
-        assert!(matches!(e, Error::NoRoom { .. }), "{e}");
-        room += 4 << 20;
-        disk.inject(Fault::Full(room));
+        assert!(matches!(e, Error::NoSpace { .. }), "{e}");
+        free_bytes += 4 << 20;
+        disk.inject(Fault::Full(free_bytes));
     }
     assert_eq!(content(&db).len(), 11_200);
     assert_eq!(file_len(&disk) as u64, db.size(), "the file must grow only by the required amount");
@@ -98,14 +98,14 @@ fn the_last_room_of_a_disk_is_used() {
 }
 
 #[test]
-fn empty_commits_fit_on_the_fullest_disk_and_bring_what_was_deleted() {
+fn empty_commit_succeeds_on_full_disk_and_releases_freed_pages() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
-    let db = used(&disk);
+    let db = db_with_free_pages(&disk);
     disk.inject(Fault::Full(0));
     let mut next = 1000;
-    for many in [1000, 100, 10, 1] {
-        while put(&db, next..next + many, b'x').is_ok() {
-            next += many;
+    for batch in [1000, 100, 10, 1] {
+        while put(&db, next..next + batch, b'x').is_ok() {
+            next += batch;
         }
     }
     assert!(put(&db, next..next + 1, b'x').is_err());
@@ -123,17 +123,17 @@ fn empty_commits_fit_on_the_fullest_disk_and_bring_what_was_deleted() {
 
 /// On file systems that cannot reserve space, a full disk shows up as a failed write.
 #[test]
-fn a_write_without_room_changes_nothing_either() {
+fn disk_full_during_page_write_rolls_back() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
-    let mut db = used(&disk);
+    let mut db = db_with_free_pages(&disk);
     let before = content(&db);
     let mut refused = 0;
     loop {
         disk.inject(Fault::FullWrite { after: refused });
         match put(&db, 100..2000, b'x') {
-            Err(Error::NoRoom { .. }) => refused += 1,
+            Err(Error::NoSpace { .. }) => refused += 1,
             Err(Error::Io { .. }) => break,
-            outcome => panic!("{outcome:?}"),
+            result => panic!("{result:?}"),
         }
         assert!(content(&db) == before);
     }

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 const COMMITS: u64 = 4;
 const KEYS: u64 = 12;
-const LOOKS: usize = 2;
+const VIEWS_PER_READER: usize = 2;
 
 /// Sets every key to the value `n` in one commit, so that every page is rewritten.
 fn commit(db: &Db, n: u64) {
@@ -28,8 +28,8 @@ fn commit(db: &Db, n: u64) {
 }
 
 /// Opens views and reads each one twice, checking that it returns the values of its commit. `first` is the transaction ID of commit 0.
-fn look(db: &Db, first: u64) {
-    for _ in 0..LOOKS {
+fn check_views(db: &Db, first: u64) {
+    for _ in 0..VIEWS_PER_READER {
         let view = db.view();
         let all = || {
             let pairs = view.range(b"b", Bound::Unbounded, Bound::Unbounded).unwrap();
@@ -44,7 +44,7 @@ fn look(db: &Db, first: u64) {
     }
 }
 
-fn story() {
+fn scenario() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let options = Options { page_size: Some(1024), cache_bytes: 0, no_sync: true, ..Options::default() };
     let db = Db::open(disk.shared(), Path::new("/db"), options).unwrap();
@@ -53,7 +53,7 @@ fn story() {
     let readers: Vec<_> = (0..2)
         .map(|_| {
             let db = db.clone();
-            thread::spawn(move || look(&db, first))
+            thread::spawn(move || check_views(&db, first))
         })
         .collect();
     for n in 1..=COMMITS {
@@ -70,29 +70,29 @@ fn story() {
 }
 
 /// Runs the scenario under `iterations` thread schedules derived from `seed`, counting them in `started`.
-fn orders(seed: u64, many: usize, begun: &Arc<AtomicUsize>) {
+fn explore_schedules(seed: u64, iterations: usize, started: &Arc<AtomicUsize>) {
     let mut config = Config::new();
     config.stack_size = 1 << 20;
-    let begun = begun.clone();
-    Runner::new(PctScheduler::new_from_seed(seed, 3, many), config).run(move || {
-        begun.fetch_add(1, Relaxed);
-        story();
+    let started = started.clone();
+    Runner::new(PctScheduler::new_from_seed(seed, 3, iterations), config).run(move || {
+        started.fetch_add(1, Relaxed);
+        scenario();
     });
 }
 
 #[test]
-fn a_view_never_changes_in_any_order_of_threads() {
-    orders(1, 300, &Arc::default());
+fn view_is_stable_under_concurrent_commits() {
+    explore_schedules(1, 300, &Arc::default());
 }
 
 #[test]
-fn mistakes_that_only_threads_show_are_found() {
+fn concurrency_mutants_are_detected() {
     for mutant in ["pagesTakenFromViews", "viewCountedLate"] {
-        let begun = Arc::default();
+        let started = Arc::default();
         switch_to(Some(mutant)).unwrap();
-        let found = catch_unwind(AssertUnwindSafe(|| orders(2, 2000, &begun)));
+        let found = catch_unwind(AssertUnwindSafe(|| explore_schedules(2, 2000, &started)));
         switch_to(None).unwrap();
         assert!(found.is_err(), "mutant {mutant} was not detected");
-        println!("mutant {mutant} detected in schedule {}", begun.load(Relaxed));
+        println!("mutant {mutant} detected in schedule {}", started.load(Relaxed));
     }
 }

@@ -47,7 +47,7 @@ fn txid_of(disk: &SimDisk, slot: u64) -> u64 {
 }
 
 /// Runs several commits, crashes the next one after `operations` disk operations, corrupts the latest meta page and verifies the fallback. Returns whether the crash interrupted the commit.
-fn damaged_after(operations: u64, reopened: bool) -> bool {
+fn check_fallback_after_crash(operations: u64, reopened: bool) -> bool {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let mut states = BTreeMap::new();
     let mut state = State::new();
@@ -62,7 +62,7 @@ fn damaged_after(operations: u64, reopened: bool) -> bool {
     }
     let next = db.view().txid() + 1;
     disk.crash_after(operations);
-    let cut = commit(&db, 6, &mut state).is_err();
+    let interrupted = commit(&db, 6, &mut state).is_err();
     states.insert(next, state);
     drop(db);
     disk.crash_now();
@@ -75,12 +75,12 @@ fn damaged_after(operations: u64, reopened: bool) -> bool {
     let (found, expected) = (content(&db), &states[&a.min(b)]);
     let sizes = (found.len(), expected.len());
     assert!(found == *expected, "contents differ after a crash at operation {operations} (reopened: {reopened}); found and expected key counts: {sizes:?}");
-    cut
+    interrupted
 }
 
 /// A copy takes many commits, and only the final state matches the source database.
 #[test]
-fn a_copy_is_whole_by_either_of_its_metas() {
+fn copy_is_complete_under_either_meta_page() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let (db, mut state) = (open(&disk).unwrap(), State::new());
     (0..4).for_each(|round| commit(&db, round, &mut state).unwrap());
@@ -97,9 +97,9 @@ fn a_copy_is_whole_by_either_of_its_metas() {
 }
 
 #[test]
-fn the_meta_before_a_damaged_one_has_its_whole_tree() {
+fn corrupted_meta_page_falls_back_to_intact_previous_tree() {
     for reopened in [false, true] {
-        let cut = (0..).take_while(|operations| damaged_after(*operations, reopened)).count();
-        assert!(cut > 2, "expected a commit to take more than {cut} disk operations");
+        let interrupted = (0..).take_while(|operations| check_fallback_after_crash(*operations, reopened)).count();
+        assert!(interrupted > 2, "expected a commit to take more than {interrupted} disk operations");
     }
 }

@@ -1,6 +1,6 @@
 //! Compares the backend with an in-memory map under random transactions, long-lived views and a crash at every disk operation.
 
-use bolt::{Db, Fill, Options, Verdict, View};
+use bolt::{Db, Fill, Options, SweepAction, View};
 use bytes::Bytes;
 use disk::{Crash, OpenOptions, SharedDisk, SimDisk, SimOptions};
 use std::collections::BTreeMap;
@@ -29,9 +29,9 @@ fn open(disk: &SharedDisk, page_size: u32) -> Db {
 }
 
 /// Applies one random transaction to the database and to a copy of `map`. Returns the updated map and the transaction's result.
-fn change(db: &Db, map: &Map, rng: &mut Rng) -> (Map, Result<(), bolt::Error>) {
+fn random_txn(db: &Db, map: &Map, rng: &mut Rng) -> (Map, Result<(), bolt::Error>) {
     let mut next = map.clone();
-    let outcome = (|| {
+    let result = (|| {
         let mut tx = db.begin()?;
         for name in ["key", "meta", "lease"] {
             tx.create_bucket(name.as_bytes())?;
@@ -58,7 +58,7 @@ fn change(db: &Db, map: &Map, rng: &mut Rng) -> (Map, Result<(), bolt::Error>) {
         }
         tx.commit()
     })();
-    (next, outcome)
+    (next, result)
 }
 
 /// Sweeps part of the `key` bucket, deleting a random share of the pairs, and checks that the filter sees exactly the expected pairs.
@@ -70,17 +70,17 @@ fn sweep(
 ) -> Result<(), bolt::Error> {
     let (count, share) = (rng.below(1 + map.len() as u64) as usize, [0, 1, 19, 20][rng.below(4) as usize]);
     let pairs: Vec<_> = map.range(from.clone()..).take(count + 1).map(|(k, v)| (k.clone(), v.clone())).collect();
-    let mut shown = 0;
+    let mut visited = 0;
     tx.sweep(b"key", &from, &mut |key, value| {
-        assert_eq!((key, value), (&pairs[shown].0[..], &pairs[shown].1[..]));
-        shown += 1;
-        match shown > count {
-            true => Verdict::Stop,
-            false if rng.below(20) < share => map.remove(key).map(|_| Verdict::Delete).unwrap(),
-            false => Verdict::Keep,
+        assert_eq!((key, value), (&pairs[visited].0[..], &pairs[visited].1[..]));
+        visited += 1;
+        match visited > count {
+            true => SweepAction::Stop,
+            false if rng.below(20) < share => map.remove(key).map(|_| SweepAction::Delete).unwrap(),
+            false => SweepAction::Keep,
         }
     })?;
-    assert_eq!(shown, pairs.len());
+    assert_eq!(visited, pairs.len());
     Ok(())
 }
 
@@ -91,9 +91,9 @@ fn content(view: &View) -> Map {
         .map(|name| {
             let pairs: BTreeMap<_, _> =
                 view.range(&name, Bound::Unbounded, Bound::Unbounded).unwrap().map(Result::unwrap).collect();
-            let mut passing = view.passing(&name).unwrap();
+            let mut reader = view.scan_reader(&name).unwrap();
             for key in pairs.keys().step_by(3).flat_map(|key| [key.to_vec(), [key, &b"\0"[..]].concat()]) {
-                assert_eq!(passing.get(&key).unwrap().as_ref(), pairs.get(&key[..]));
+                assert_eq!(reader.get(&key).unwrap().as_ref(), pairs.get(&key[..]));
             }
             (name, pairs)
         })
@@ -101,7 +101,7 @@ fn content(view: &View) -> Map {
 }
 
 #[test]
-fn random_histories_equal_a_map_for_all_page_sizes() {
+fn random_transactions_match_model_for_all_page_sizes() {
     for (seed, page_size) in [(1, 4096), (2, 4096), (3, 16_384), (4, 65_536), (5, 1024)] {
         let sim = SimDisk::new(SimOptions { seed, capacity: u64::MAX });
         let disk = sim.shared();
@@ -110,8 +110,8 @@ fn random_histories_equal_a_map_for_all_page_sizes() {
         let mut db = open(&disk, page_size);
         let mut held: Vec<(View, Map)> = Vec::new();
         for round in 0..150 {
-            let (next, outcome) = change(&db, &map, &mut rng);
-            outcome.unwrap();
+            let (next, result) = random_txn(&db, &map, &mut rng);
+            result.unwrap();
             map = next;
             let view = db.view();
             assert_eq!(content(&view), map, "seed {seed} round {round}");
@@ -150,7 +150,7 @@ fn random_histories_equal_a_map_for_all_page_sizes() {
 }
 
 #[test]
-fn a_crash_at_every_disk_operation_leaves_the_last_commit_or_the_one_in_flight() {
+fn crash_at_any_operation_recovers_last_or_in_flight_commit() {
     for crash in [Crash::Lose, Crash::Random, Crash::Keep] {
         let mut at = 0;
         loop {
@@ -162,8 +162,8 @@ fn a_crash_at_every_disk_operation_leaves_the_last_commit_or_the_one_in_flight()
             let mut in_flight = None;
             if let Ok(db) = Db::open(disk.clone(), Path::new("/db"), options(4096)) {
                 for _ in 0..12 {
-                    let (next, outcome) = change(&db, &map, &mut rng);
-                    if outcome.is_err() {
+                    let (next, result) = random_txn(&db, &map, &mut rng);
+                    if result.is_err() {
                         in_flight = Some(next);
                         break;
                     }
@@ -187,37 +187,37 @@ fn a_crash_at_every_disk_operation_leaves_the_last_commit_or_the_one_in_flight()
 
 /// The process is killed and restarts, then the power fails. The state that it saw after the restart must be durable.
 #[test]
-fn a_kill_and_then_a_power_cut_at_any_disk_operation_lose_no_commit() {
-    end_twice(36, SimDisk::crash_after);
+fn kill_then_power_loss_loses_no_commit() {
+    check_fault_then_power_loss(36, SimDisk::crash_after);
 }
 
 /// After a failed sync, the restarted process reads cached data that the kernel will never write back.
 #[test]
-fn a_failed_sync_and_then_a_power_cut_lose_no_commit() {
-    end_twice(16, |sim, after| sim.inject(disk::Fault::Sync { after }));
+fn failed_sync_then_power_loss_loses_no_commit() {
+    check_fault_then_power_loss(16, |sim, after| sim.inject(disk::Fault::Sync { after }));
 }
 
 /// Injects the fault `first` at each operation below `first_max`, restarts the process, simulates a power loss and checks that no commit is lost.
-fn end_twice(first_max: u64, first: impl Fn(&SimDisk, u64)) {
-    for (ended_at, then_at) in (0..first_max).flat_map(|k| (0..12).map(move |t| (k, t))) {
-        let sim = SimDisk::new(SimOptions { seed: ended_at, capacity: u64::MAX });
+fn check_fault_then_power_loss(first_max: u64, first: impl Fn(&SimDisk, u64)) {
+    for (failed_at, power_loss_at) in (0..first_max).flat_map(|k| (0..12).map(move |t| (k, t))) {
+        let sim = SimDisk::new(SimOptions { seed: failed_at, capacity: u64::MAX });
         let disk = sim.shared();
         let mut rng = Rng(77);
         let mut states = vec![Map::new()];
         let mut durable = 0;
         for crash in [Crash::Keep, Crash::Lose] {
             match crash {
-                Crash::Keep => first(&sim, ended_at),
-                _ => sim.crash_after(then_at),
+                Crash::Keep => first(&sim, failed_at),
+                _ => sim.crash_after(power_loss_at),
             }
             if let Ok(db) = Db::open(disk.clone(), Path::new("/db"), options(4096)) {
                 let found = content(&db.view());
                 durable = states.iter().position(|s| *s == found).expect("the recovered state must be a committed or in-flight state");
                 loop {
-                    let (next, outcome) = change(&db, &states[durable], &mut rng);
+                    let (next, result) = random_txn(&db, &states[durable], &mut rng);
                     states.truncate(durable + 1);
                     states.push(next);
-                    if outcome.is_err() {
+                    if result.is_err() {
                         break;
                     }
                     durable += 1;
@@ -229,19 +229,19 @@ fn end_twice(first_max: u64, first: impl Fn(&SimDisk, u64)) {
         let db = Db::open(disk, Path::new("/db"), options(4096)).expect("the database must open after any crash");
         db.check().unwrap();
         let found = content(&db.view());
-        assert!(states[durable..].contains(&found), "lost a commit: fault at operation {ended_at}, power loss {then_at} operations later");
+        assert!(states[durable..].contains(&found), "lost a commit: fault at operation {failed_at}, power loss {power_loss_at} operations later");
     }
 }
 
 #[test]
-fn no_flipped_byte_and_no_truncation_panics() {
+fn bit_flips_never_panic() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let disk = sim.shared();
     let mut rng = Rng(9);
     let mut map = Map::new();
     let db = open(&disk, 1024);
     for _ in 0..6 {
-        map = change(&db, &map, &mut rng).0;
+        map = random_txn(&db, &map, &mut rng).0;
     }
     let size = db.size();
     drop(db);
@@ -266,17 +266,17 @@ fn no_flipped_byte_and_no_truncation_panics() {
 }
 
 #[test]
-fn a_failed_sync_poisons_the_database() {
+fn failed_sync_poisons_database() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let disk = sim.shared();
     let db = open(&disk, 4096);
     sim.inject(disk::Fault::Sync { after: 0 });
-    let (_, outcome) = change(&db, &Map::new(), &mut Rng(3));
-    assert!(outcome.is_err() && matches!(db.begin(), Err(bolt::Error::Poisoned)));
+    let (_, result) = random_txn(&db, &Map::new(), &mut Rng(3));
+    assert!(result.is_err() && matches!(db.begin(), Err(bolt::Error::Poisoned)));
 }
 
 #[test]
-fn a_second_opener_is_told_of_the_lock() {
+fn second_open_fails_with_locked() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let disk = sim.shared();
     let _db = open(&disk, 4096);
@@ -320,7 +320,7 @@ fn deep_trees_grow_and_shrink() {
 }
 
 #[test]
-fn a_sweep_writes_only_where_it_deletes() {
+fn sweep_rewrites_only_modified_pages() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let db = open(&sim.shared(), 4096);
     let mut tx = db.begin().unwrap();
@@ -329,20 +329,20 @@ fn a_sweep_writes_only_where_it_deletes() {
     tx.commit().unwrap();
     let before = db.size();
     let mut tx = db.begin().unwrap();
-    tx.sweep(b"key", b"", &mut |key, _| if key == b"05000" { Verdict::Delete } else { Verdict::Keep }).unwrap();
+    tx.sweep(b"key", b"", &mut |key, _| if key == b"05000" { SweepAction::Delete } else { SweepAction::Keep }).unwrap();
     tx.commit().unwrap();
     assert!(db.size() - before <= 4 * 4096, "expected at most 4 new pages: a leaf, two branches and the root bucket");
     assert_eq!(content(&db.view())[&b"key"[..]].len(), 9999);
 }
 
 #[test]
-fn a_copy_and_an_image_hold_the_same_content() {
+fn copy_and_snapshot_match_source() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let disk = sim.shared();
     let db = open(&disk, 4096);
     let (mut map, mut rng) = (Map::new(), Rng(5));
     for _ in 0..40 {
-        map = change(&db, &map, &mut rng).0;
+        map = random_txn(&db, &map, &mut rng).0;
     }
     db.compact_to(disk.clone(), Path::new("/copy")).unwrap();
     let copy = Db::open(disk.clone(), Path::new("/copy"), options(4096)).unwrap();
@@ -352,21 +352,21 @@ fn a_copy_and_an_image_hold_the_same_content() {
     let file = disk.open(Path::new("/image"), disk::OpenOptions::create()).unwrap();
     let mut at = 0;
     db.view()
-        .write_to(&mut |piece| {
-            file.write_at(piece, at)?;
-            at += piece.len() as u64;
+        .write_to(&mut |chunk| {
+            file.write_at(chunk, at)?;
+            at += chunk.len() as u64;
             Ok(())
         })
         .unwrap();
     assert_eq!(at, db.size());
-    let image = Db::open(disk, Path::new("/image"), options(4096)).unwrap();
-    image.check().unwrap();
-    assert!(content(&image.view()) == map);
+    let snapshot = Db::open(disk, Path::new("/image"), options(4096)).unwrap();
+    snapshot.check().unwrap();
+    assert!(content(&snapshot.view()) == map);
 }
 
 /// A transaction is held in memory, so a copy must limit its size in bytes as well as in keys.
 #[test]
-fn a_copy_of_large_values_takes_many_commits() {
+fn copy_splits_large_values_across_commits() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }).shared();
     let options = Options { no_sync: true, ..options(4096) };
     let db = Db::open(disk.clone(), Path::new("/db"), options.clone()).unwrap();
@@ -386,7 +386,7 @@ fn a_copy_of_large_values_takes_many_commits() {
 
 /// A transaction that is dropped or fails on a full disk returns its pages to the freelist.
 #[test]
-fn transactions_that_come_to_nothing_leave_no_trace() {
+fn aborted_transactions_have_no_effect() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let db = open(&sim.shared(), 1024);
     let (mut map, mut rng) = (Map::new(), Rng(11));
@@ -404,10 +404,10 @@ fn transactions_that_come_to_nothing_leave_no_trace() {
         if full {
             sim.inject(disk::Fault::FullWrite { after: 0 });
         }
-        let (next, outcome) = change(&db, &map, &mut rng);
-        match outcome {
-            Err(bolt::Error::NoRoom { .. }) if full => assert_eq!((db.size(), db.in_use_bytes()), sizes),
-            outcome => map = outcome.map(|()| next).unwrap(),
+        let (next, result) = random_txn(&db, &map, &mut rng);
+        match result {
+            Err(bolt::Error::NoSpace { .. }) if full => assert_eq!((db.size(), db.in_use_bytes()), sizes),
+            result => map = result.map(|()| next).unwrap(),
         }
         db.check().unwrap();
         assert!(content(&db.view()) == map, "round {round}");
@@ -421,7 +421,7 @@ fn transactions_that_come_to_nothing_leave_no_trace() {
 
 /// A corrupted overflow count must not cause the whole database to be read into memory.
 #[test]
-fn overflow_pages_that_nobody_asked_for_are_refused() {
+fn excessive_overflow_count_is_rejected() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let disk = sim.shared();
     let db = open(&disk, 4096);
@@ -440,7 +440,7 @@ fn overflow_pages_that_nobody_asked_for_are_refused() {
         // Add 512 to the page's overflow count.
         sim.corrupt(Path::new("/db"), id * 4096 + 13, 2);
         match Db::open(disk.clone(), Path::new("/db"), options(4096)) {
-            Err(bolt::Error::Corrupt { page, offset: 12, what }) if what.contains("overflow pages for") => {
+            Err(bolt::Error::Corrupt { page, offset: 12, reason }) if reason.contains("overflow pages for") => {
                 assert_eq!(page, id);
                 refused += 1;
             }
@@ -455,13 +455,13 @@ fn overflow_pages_that_nobody_asked_for_are_refused() {
 }
 
 #[test]
-fn a_truncated_file_is_refused() {
+fn truncated_file_is_rejected() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let disk = sim.shared();
     let db = open(&disk, 1024);
     let (mut map, mut rng) = (Map::new(), Rng(5));
     for _ in 0..5 {
-        map = change(&db, &map, &mut rng).0;
+        map = random_txn(&db, &map, &mut rng).0;
     }
     let size = db.size();
     drop(db);
@@ -473,12 +473,12 @@ fn a_truncated_file_is_refused() {
 }
 
 #[test]
-fn a_bucket_is_removed_with_all_its_pages() {
+fn delete_bucket_frees_all_its_pages() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let db = open(&sim.shared(), 1024);
     let (mut map, mut rng) = (Map::new(), Rng(5));
     for _ in 0..20 {
-        map = change(&db, &map, &mut rng).0;
+        map = random_txn(&db, &map, &mut rng).0;
     }
     let mut tx = db.begin().unwrap();
     assert!(tx.delete_bucket(b"key").unwrap() && !tx.delete_bucket(b"none").unwrap());
@@ -500,51 +500,51 @@ fn rewrite(db: &Db, n: usize, byte: u8) {
 }
 
 #[test]
-fn an_image_holds_pages_until_its_rest_is_copied() {
+fn snapshot_pins_pages_until_spilled() {
     let disk: SharedDisk = std::sync::Arc::new(SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }));
     let db = open(&disk, 4096);
     rewrite(&db, 500, b'a');
     let expected = content(&db.view());
-    let mut image = db.view().image();
-    assert_eq!(image.held_bytes(), 0);
+    let mut snapshot = db.view().db_snapshot();
+    assert_eq!(snapshot.pinned_bytes(), 0);
     for byte in b"bcde" {
         rewrite(&db, 500, *byte);
     }
-    let held = image.held_bytes();
+    let held = snapshot.pinned_bytes();
     assert!(held > 4 * 500 * 1000, "all overwritten pages must be pinned, but only {held} bytes are");
     let grown = db.size();
 
     let copy = Path::new("/copy");
     let from = 4096 * 7 + 5;
     let mut first = vec![0; from as usize];
-    image.read_at(&mut first, 0).unwrap();
-    let paced = std::cell::Cell::new(0);
-    image.move_to(&*disk, copy, from, &|bytes| paced.set(paced.get() + bytes)).unwrap();
-    assert_eq!(paced.get() as u64, image.len() - from);
-    assert!(!disk.exists(copy).unwrap() && image.is_copy() && image.held_bytes() == 0);
+    snapshot.read_at(&mut first, 0).unwrap();
+    let reported = std::cell::Cell::new(0);
+    snapshot.spill_to(&*disk, copy, from, &|bytes| reported.set(reported.get() + bytes)).unwrap();
+    assert_eq!(reported.get() as u64, snapshot.len() - from);
+    assert!(!disk.exists(copy).unwrap() && snapshot.is_spilled() && snapshot.pinned_bytes() == 0);
     // Pages freed from now on are reused.
     for byte in b"fghi" {
         rewrite(&db, 500, *byte);
     }
     assert_eq!(db.size(), grown);
 
-    let mut rest = vec![0; (image.len() - from) as usize];
-    image.read_at(&mut rest, from).unwrap();
+    let mut rest = vec![0; (snapshot.len() - from) as usize];
+    snapshot.read_at(&mut rest, from).unwrap();
     let sent = disk.open(Path::new("/sent"), OpenOptions::create_new()).unwrap();
     sent.write_at(&[first, rest].concat(), 0).unwrap();
     let sent = Db::open(disk.clone(), Path::new("/sent"), options(4096)).unwrap();
     assert!(content(&sent.view()) == expected, "spilling must not change the snapshot's contents");
-    assert!(image.read_at(&mut [0], from - 1).is_err() && image.read_at(&mut [0], image.len()).is_err());
+    assert!(snapshot.read_at(&mut [0], from - 1).is_err() && snapshot.read_at(&mut [0], snapshot.len()).is_err());
 }
 
 #[test]
-fn an_image_that_cannot_be_copied_stays_as_it_was() {
+fn failed_spill_leaves_snapshot_readable() {
     let disk: SharedDisk = std::sync::Arc::new(SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }));
     let db = open(&disk, 4096);
     rewrite(&db, 50, b'a');
-    let mut image = db.view().image();
-    assert!(image.move_to(&*disk, Path::new("/no/such/dir/copy"), 0, &|_| ()).is_err());
-    let mut whole = vec![0; image.len() as usize];
-    image.read_at(&mut whole, 0).unwrap();
-    assert!(!image.is_copy() && whole.windows(1000).any(|bytes| bytes == [b'a'; 1000]));
+    let mut snapshot = db.view().db_snapshot();
+    assert!(snapshot.spill_to(&*disk, Path::new("/no/such/dir/copy"), 0, &|_| ()).is_err());
+    let mut whole = vec![0; snapshot.len() as usize];
+    snapshot.read_at(&mut whole, 0).unwrap();
+    assert!(!snapshot.is_spilled() && whole.windows(1000).any(|bytes| bytes == [b'a'; 1000]));
 }

@@ -40,7 +40,7 @@ fn churn(path: &Path, page_size: u32, seed: u64) {
 }
 
 #[test]
-fn bbolt_check_finds_nothing_wrong_with_our_files() {
+fn written_files_pass_bbolt_check() {
     let Some(reference) = std::env::var_os("OXETCD_REFERENCE") else {
         // Write to stderr directly, because the test harness hides `println!` output of passing tests.
         drop(writeln!(std::io::stderr(), "SKIPPED: OXETCD_REFERENCE is not set to a directory of reference binaries"));

@@ -3,12 +3,12 @@
 use crate::cause::{Cause, Failure, Failures};
 use crate::codec::Codec;
 use crate::config::{Config, Observer};
-use crate::dial::{Link, Spent};
+use crate::dial::{Connection, ConnectionClosed};
 use crate::error::{Error, rpc_text};
 use crate::namespace::Namespace;
 use crate::pool::{Pool, within};
-use crate::settle::{Failed, is_unsent, settle};
-use crate::speaker::Speaker;
+use crate::status::{AttemptError, is_unsent, classify};
+use crate::token::TokenSource;
 use api::pb::etcdserverpb as pb;
 use api::wire::Message;
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use tonic::{Code, Request, Status, Streaming};
 /// Maximum number of attempts per call (clientv3's default).
 const ATTEMPTS_MAX: usize = 100;
 /// Delay between rounds of attempts (clientv3's default).
-const ROUND_WAIT: Duration = Duration::from_millis(25);
+const RETRY_BACKOFF: Duration = Duration::from_millis(25);
 /// Maximum number of logins for a call whose token is rejected. One is not enough, because a Go etcd member rejects a new token until it has applied the entry that issued the token.
 const LOGINS_MAX: u32 = 6;
 /// API version sent in the request metadata (clientv3's `version.APIVersion`).
@@ -59,7 +59,7 @@ pub struct Attempt {
 #[derive(Clone, Debug)]
 pub struct Client {
     pool: Arc<Pool>,
-    pub(crate) speaker: Arc<Speaker>,
+    pub(crate) token_source: Arc<TokenSource>,
     deadline: Option<Instant>,
     require_leader: bool,
     /// Prefix applied to all keys, if any.
@@ -72,13 +72,13 @@ pub struct Stream<R> {
     inner: Streaming<R>,
     /// Deadline of the client that opened the stream.
     deadline: Option<Instant>,
-    link: Arc<Link>,
+    conn: Arc<Connection>,
     failures: Failures,
-    leave: Option<(Namespace, Leave<R>)>,
+    strip_prefix: Option<(Namespace, StripPrefix<R>)>,
 }
 
 /// Function that strips a namespace prefix from the keys of a message.
-type Leave<R> = fn(&Namespace, &mut R);
+type StripPrefix<R> = fn(&Namespace, &mut R);
 
 /// Returns whether a transport error is only the call's deadline expiring.
 ///
@@ -90,8 +90,8 @@ fn timed_out(status: &Status, deadline: Option<Instant>) -> bool {
 
 impl<R> Stream<R> {
     /// Makes the stream strip the prefix of `namespace`, if any, from each message.
-    pub(crate) fn leaving(self, namespace: &Option<Namespace>, leave: Leave<R>) -> Stream<R> {
-        Stream { leave: namespace.clone().map(|namespace| (namespace, leave)), ..self }
+    pub(crate) fn with_namespace(self, namespace: &Option<Namespace>, strip_prefix: StripPrefix<R>) -> Stream<R> {
+        Stream { strip_prefix: namespace.clone().map(|namespace| (namespace, strip_prefix)), ..self }
     }
 
     /// Returns the next message, or `None` at the end of the stream.
@@ -102,16 +102,16 @@ impl<R> Stream<R> {
         let message = within(self.deadline, self.inner.message()).await;
         let Some(message) = message.filter(|m| !m.as_ref().is_err_and(|status| timed_out(status, self.deadline)))
         else {
-            self.failures.note(&self.link.endpoint, Cause::NoAnswer);
+            self.failures.record(&self.conn.endpoint, Cause::NoResponse);
             return Err(Error::DeadlineExceeded);
         };
         let mut message = message.map_err(|status| {
-            let (status, cause) = settle(status, &self.link, 0);
-            self.failures.note(&self.link.endpoint, cause);
+            let (status, cause) = classify(status, &self.conn, 0);
+            self.failures.record(&self.conn.endpoint, cause);
             Error::from(status)
         })?;
-        if let (Some((namespace, leave)), Some(message)) = (&self.leave, &mut message) {
-            leave(namespace, message);
+        if let (Some((namespace, strip_prefix)), Some(message)) = (&self.strip_prefix, &mut message) {
+            strip_prefix(namespace, message);
         }
         Ok(message)
     }
@@ -139,15 +139,15 @@ impl Client {
         if config.endpoints.is_empty() {
             return Err(Error::NoEndpoints);
         }
-        let speaker = Arc::new(Speaker::new(config.user.clone(), config.token.clone()));
+        let token_source = Arc::new(TokenSource::new(config.user.clone(), config.token.clone()));
         let pool = Pool::new(config);
-        if let Err(why) = pool.secured() {
+        if let Err(reason) = pool.check_tls() {
             for endpoint in &config.endpoints {
-                config.failures.note(endpoint, Cause::Other(why.clone()));
+                config.failures.record(endpoint, Cause::Other(reason.clone()));
             }
-            return Err(Error::Tls(why.clone()));
+            return Err(Error::Tls(reason.clone()));
         }
-        Ok(Client { pool: Arc::new(pool), speaker, deadline: None, require_leader: false, namespace: None })
+        Ok(Client { pool: Arc::new(pool), token_source, deadline: None, require_leader: false, namespace: None })
     }
 
     /// Returns a client whose calls all share one deadline, `timeout` from now.
@@ -162,12 +162,12 @@ impl Client {
 
     /// Returns whether `other` authenticates as the same user, as clones do.
     pub(crate) fn is_same_user(&self, other: &Client) -> bool {
-        Arc::ptr_eq(&self.speaker, &other.speaker) || self.speaker.token() == other.speaker.token()
+        Arc::ptr_eq(&self.token_source, &other.token_source) || self.token_source.token() == other.token_source.token()
     }
 
     /// Runs `future`, failing with `DeadlineExceeded` at the client's deadline.
-    pub(crate) async fn in_time<T>(&self, what: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        within(self.deadline, what).await.unwrap_or(Err(Error::DeadlineExceeded))
+    pub(crate) async fn until_deadline<T>(&self, future: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        within(self.deadline, future).await.unwrap_or(Err(Error::DeadlineExceeded))
     }
 
     /// Returns a client whose calls and watches fail when the endpoint has no leader.
@@ -189,17 +189,17 @@ impl Client {
     /// ```
     pub fn namespaced(&self, prefix: impl Into<Bytes>) -> Client {
         let prefix = prefix.into();
-        let prefix = self.namespace.as_ref().map_or(prefix.clone(), |outer| outer.below(&prefix));
+        let prefix = self.namespace.as_ref().map_or(prefix.clone(), |outer| outer.prefix_key(&prefix));
         Client { namespace: Some(Namespace::new(prefix)), ..self.clone() }
     }
 
     /// Returns a client that authenticates with `token`, or sends no token if it is `None`.
     pub fn with_token(&self, token: Option<String>) -> Client {
-        Client { speaker: Arc::new(Speaker::new(None, token)), ..self.clone() }
+        Client { token_source: Arc::new(TokenSource::new(None, token)), ..self.clone() }
     }
 
     /// Returns a client that uses only `endpoint`.
-    pub fn only(&self, endpoint: &str) -> Client {
+    pub fn with_endpoint(&self, endpoint: &str) -> Client {
         let config = Config { endpoints: vec![endpoint.to_owned()], ..self.pool.config().clone() };
         Client { pool: Arc::new(Pool::new(&config)), ..self.clone() }
     }
@@ -211,7 +211,7 @@ impl Client {
     }
 
     /// Returns a clone that does not share connections with this client.
-    pub fn apart(&self) -> Client {
+    pub fn with_new_connections(&self) -> Client {
         Client { pool: Arc::new(Pool::new(self.pool.config())), ..self.clone() }
     }
 
@@ -230,21 +230,21 @@ impl Client {
     }
 
     /// Records `cause` for all endpoints of this client, for a problem that the caller found in a response.
-    pub fn note(&self, cause: &Cause) {
+    pub fn record_failure(&self, cause: &Cause) {
         for endpoint in self.pool.endpoints() {
-            self.pool.config().failures.note(&endpoint, cause.clone());
+            self.pool.config().failures.record(&endpoint, cause.clone());
         }
     }
 
-    fn forget(&self) {
+    fn clear_failures(&self) {
         let failures = &self.pool.config().failures;
         if !failures.is_empty() {
-            failures.forget(&self.pool.endpoints());
+            failures.clear(&self.pool.endpoints());
         }
     }
 
-    fn note_at(&self, link: &Link, cause: Cause) {
-        self.pool.config().failures.note(&link.endpoint, cause);
+    fn record_failure_at(&self, conn: &Connection, cause: Cause) {
+        self.pool.config().failures.record(&conn.endpoint, cause);
     }
 
     /// Replaces the endpoints of this client and its clones with the client URLs of the current members (clientv3's `Client.Sync`), and returns the endpoints now in use.
@@ -254,8 +254,8 @@ impl Client {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn sync(&self) -> Result<Vec<String>, Error> {
-        let listed = self.member_list(pb::MemberListRequest { linearizable: true }).await?;
-        let serving = listed.members.into_iter().filter(|member| !member.name.is_empty() && !member.is_learner);
+        let response = self.member_list(pb::MemberListRequest { linearizable: true }).await?;
+        let serving = response.members.into_iter().filter(|member| !member.name.is_empty() && !member.is_learner);
         let endpoints: Vec<String> = serving.flat_map(|member| member.client_ur_ls).collect();
         if !endpoints.is_empty() {
             self.pool.replace(&endpoints);
@@ -265,12 +265,12 @@ impl Client {
 
     /// Fetches an auth token. Succeeds without one if auth is disabled on the server.
     async fn authenticate(&self) -> Result<(), Error> {
-        let Some((name, password)) = self.speaker.user.clone() else { return Ok(()) };
+        let Some((name, password)) = self.token_source.user.clone() else { return Ok(()) };
         let method = Method { path: "/etcdserverpb.Auth/Authenticate", repeatable: true };
         let request = pb::AuthenticateRequest { name, password };
-        match self.attempts::<_, pb::AuthenticateResponse>(method, request).await {
+        match self.call_with_retries::<_, pb::AuthenticateResponse>(method, request).await {
             Ok(response) => {
-                self.speaker.logged_in(response.token);
+                self.token_source.set_token(response.token);
                 Ok(())
             }
             Err(e) if e.is(&api::Error::AuthNotEnabled) => Ok(()),
@@ -279,11 +279,11 @@ impl Client {
     }
 
     /// Logs in again, unless another task has done so since the login count was `logins`.
-    pub(crate) async fn log_in_after(&self, logins: u64) -> Result<(), Error> {
-        let Some(_turn) = within(self.deadline, self.speaker.turn.lock()).await else {
+    pub(crate) async fn refresh_token(&self, logins: u64) -> Result<(), Error> {
+        let Some(_guard) = within(self.deadline, self.token_source.login_lock.lock()).await else {
             return Err(Error::DeadlineExceeded);
         };
-        match self.speaker.logins() == logins {
+        match self.token_source.logins() == logins {
             true => self.authenticate().await,
             false => Ok(()),
         }
@@ -298,13 +298,13 @@ impl Client {
         Q: Message + Clone,
         R: Message,
     {
-        let mut refused = 0;
+        let mut rejections = 0;
         loop {
-            let logins = self.speaker.logins();
-            match self.attempts(method, request.clone()).await {
-                Err(e) if refused < LOGINS_MAX && self.speaker.may_mend(&e) => {
-                    Box::pin(self.log_in_again(logins, refused)).await?;
-                    refused += 1;
+            let logins = self.token_source.logins();
+            match self.call_with_retries(method, request.clone()).await {
+                Err(e) if rejections < LOGINS_MAX && self.token_source.should_refresh(&e) => {
+                    Box::pin(self.refresh_token_with_backoff(logins, rejections)).await?;
+                    rejections += 1;
                 }
                 outcome => return outcome,
             }
@@ -312,15 +312,15 @@ impl Client {
     }
 
     /// Refreshes the token after a delay that grows exponentially with `rejections`, the number of earlier token rejections of this call.
-    async fn log_in_again(&self, logins: u64, refused: u32) -> Result<(), Error> {
-        let wait = ROUND_WAIT * ((1 << refused) - 1);
+    async fn refresh_token_with_backoff(&self, logins: u64, rejections: u32) -> Result<(), Error> {
+        let wait = RETRY_BACKOFF * ((1 << rejections) - 1);
         if within(self.deadline, tokio::time::sleep(wait)).await.is_none() {
             return Err(Error::DeadlineExceeded);
         }
-        self.log_in_after(logins).await
+        self.refresh_token(logins).await
     }
 
-    async fn attempts<Q, R>(&self, method: Method, request: Q) -> Result<R, Error>
+    async fn call_with_retries<Q, R>(&self, method: Method, request: Q) -> Result<R, Error>
     where
         Q: Message + Clone,
         R: Message,
@@ -328,26 +328,26 @@ impl Client {
         let mut attempt = 0;
         loop {
             self.observe(method, attempt, None, None);
-            let Failed { status, link, unsent, over } = match self.attempt(method, request.clone()).await {
+            let AttemptError { status, conn, unsent, timed_out } = match self.attempt(method, request.clone()).await {
                 Ok(response) => {
-                    self.forget();
+                    self.clear_failures();
                     return Ok(response);
                 }
                 Err(failed) => failed,
             };
-            self.observe(method, attempt, link.as_deref(), Some(&status));
-            if over || self.is_over() {
+            self.observe(method, attempt, conn.as_deref(), Some(&status));
+            if timed_out || self.is_past_deadline() {
                 return Err(Error::DeadlineExceeded);
             }
             attempt += 1;
             // A failure without a connection is final, because the pool has already waited for all endpoints.
             let is_transient = (method.repeatable || unsent) && status.code() == Code::Unavailable;
-            if !(is_transient || self.is_worth_resending(&status)) || link.is_none() || attempt == ATTEMPTS_MAX {
+            if !(is_transient || self.is_retryable_rejection(&status)) || conn.is_none() || attempt == ATTEMPTS_MAX {
                 return Err(status.into());
             }
             // As in clientv3, back off after each quorum of endpoints.
             let ends_round = attempt.is_multiple_of(self.pool.len() / 2 + 1);
-            if ends_round && within(self.deadline, tokio::time::sleep(ROUND_WAIT)).await.is_none() {
+            if ends_round && within(self.deadline, tokio::time::sleep(RETRY_BACKOFF)).await.is_none() {
                 return Err(Error::DeadlineExceeded);
             }
         }
@@ -355,14 +355,14 @@ impl Client {
 
     /// Returns whether the server rejected a request without effect, and the same request may succeed next time (clientv3's
     /// `isSafeRetry` and `refreshToken`).
-    fn is_worth_resending(&self, status: &Status) -> bool {
+    fn is_retryable_rejection(&self, status: &Status) -> bool {
         let error = Error::from(status.clone());
         if status.code() == Code::DeadlineExceeded && error.is(&api::Error::NOT_PROPOSED) {
             // The server uses the same error for the caller's own deadline, which says nothing about the request's effect.
             return self.deadline.is_none_or(|deadline| Instant::now() + Duration::from_secs(1) < deadline);
         }
         // A client that authenticates by certificate has no token to refresh when an auth change overtakes its write.
-        self.can_avoid_learner(&error) || error.is(&api::Error::AuthOldRevision) && self.speaker.token().is_none()
+        self.can_avoid_learner(&error) || error.is(&api::Error::AuthOldRevision) && self.token_source.token().is_none()
     }
 
     /// Returns whether `error` is a learner's rejection, and there is another endpoint to try.
@@ -370,28 +370,28 @@ impl Client {
         error.is(&api::Error::NotSupportedForLearner) && self.pool.len() > 1
     }
 
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_past_deadline(&self) -> bool {
         self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
     }
 
-    async fn attempt<Q, R>(&self, method: Method, request: Q) -> Result<R, Failed>
+    async fn attempt<Q, R>(&self, method: Method, request: Q) -> Result<R, AttemptError>
     where
         Q: Message,
         R: Message,
     {
-        let link = self.link().await.map_err(Failed::unconnected)?;
+        let conn = self.connection().await.map_err(AttemptError::unconnected)?;
         let bytes = request.encoded_len();
         let call = async {
             self.check_size(&request)?;
-            let mut grpc = self.grpc(&link);
-            grpc.ready().await.map_err(|_| Status::from_error(Box::new(Spent)))?;
+            let mut grpc = self.grpc(&conn);
+            grpc.ready().await.map_err(|_| Status::from_error(Box::new(ConnectionClosed)))?;
             let path = PathAndQuery::from_static(method.path);
             grpc.unary(self.request(request)?, path, Codec::<Q, R>::default()).await
         };
         match within(self.deadline, call).await {
             Some(Ok(response)) => Ok(response.into_inner()),
-            Some(Err(status)) => Err(self.failed(status, link, bytes)),
-            None => Err(self.unanswered(link)),
+            Some(Err(status)) => Err(self.attempt_error(status, conn, bytes)),
+            None => Err(self.timeout_error(conn)),
         }
     }
 
@@ -404,20 +404,20 @@ impl Client {
         Q: Message + Clone,
         R: Message,
     {
-        let (mut attempt, mut refused) = (0, 0);
+        let (mut attempt, mut rejections) = (0, 0);
         loop {
-            let logins = self.speaker.logins();
+            let logins = self.token_source.logins();
             let failed = match self.open(method, tokio_stream::once(request.clone())).await {
                 Ok(stream) => return Ok(stream),
                 Err(failed) => failed,
             };
-            let is_safe = failed.unsent || self.is_worth_resending(&failed.status);
-            let (again, e) = (is_safe && failed.link.is_some() && attempt < ATTEMPTS_MAX, failed.into());
+            let is_safe = failed.unsent || self.is_retryable_rejection(&failed.status);
+            let (should_retry, e) = (is_safe && failed.conn.is_some() && attempt < ATTEMPTS_MAX, failed.into());
             attempt += 1;
-            if refused < LOGINS_MAX && self.speaker.may_mend(&e) {
-                self.log_in_again(logins, refused).await?;
-                refused += 1;
-            } else if !again {
+            if rejections < LOGINS_MAX && self.token_source.should_refresh(&e) {
+                self.refresh_token_with_backoff(logins, rejections).await?;
+                rejections += 1;
+            } else if !should_retry {
                 return Err(e);
             }
         }
@@ -443,49 +443,49 @@ impl Client {
         &self,
         method: Method,
         requests: impl Items<Item = Q> + Send + 'static,
-    ) -> Result<Stream<R>, Failed>
+    ) -> Result<Stream<R>, AttemptError>
     where
         Q: Message,
         R: Message,
     {
-        let link = self.link().await.map_err(Failed::unconnected)?;
+        let conn = self.connection().await.map_err(AttemptError::unconnected)?;
         let call = async {
-            let mut grpc = self.grpc(&link);
-            grpc.ready().await.map_err(|_| Status::from_error(Box::new(Spent)))?;
+            let mut grpc = self.grpc(&conn);
+            grpc.ready().await.map_err(|_| Status::from_error(Box::new(ConnectionClosed)))?;
             let path = PathAndQuery::from_static(method.path);
             grpc.streaming(self.request(requests)?, path, Codec::<Q, R>::default()).await
         };
         match within(self.deadline, call).await {
             Some(Ok(response)) => {
-                self.forget();
+                self.clear_failures();
                 let failures = self.pool.config().failures.clone();
-                Ok(Stream { inner: response.into_inner(), deadline: self.deadline, link, failures, leave: None })
+                Ok(Stream { inner: response.into_inner(), deadline: self.deadline, conn, failures, strip_prefix: None })
             }
-            Some(Err(status)) => Err(self.failed(status, link, 0)),
-            None => Err(self.unanswered(link)),
+            Some(Err(status)) => Err(self.attempt_error(status, conn, 0)),
+            None => Err(self.timeout_error(conn)),
         }
     }
 
-    fn failed(&self, status: Status, link: Arc<Link>, request_bytes: usize) -> Failed {
+    fn attempt_error(&self, status: Status, conn: Arc<Connection>, request_bytes: usize) -> AttemptError {
         let unsent = is_unsent(&status);
         if !unsent && timed_out(&status, self.deadline) {
-            return self.unanswered(link);
+            return self.timeout_error(conn);
         }
-        let (status, cause) = settle(status, &link, request_bytes);
-        self.note_at(&link, cause);
-        Failed { status, link: Some(link), unsent, over: false }
+        let (status, cause) = classify(status, &conn, request_bytes);
+        self.record_failure_at(&conn, cause);
+        AttemptError { status, conn: Some(conn), unsent, timed_out: false }
     }
 
-    fn unanswered(&self, link: Arc<Link>) -> Failed {
-        self.note_at(&link, Cause::NoAnswer);
+    fn timeout_error(&self, conn: Arc<Connection>) -> AttemptError {
+        self.record_failure_at(&conn, Cause::NoResponse);
         let status = Status::deadline_exceeded("context deadline exceeded");
-        Failed { status, link: Some(link), unsent: false, over: true }
+        AttemptError { status, conn: Some(conn), unsent: false, timed_out: true }
     }
 
     /// Returns a connection to the next available endpoint, waiting for one if necessary.
-    pub(crate) async fn link(&self) -> Result<Arc<Link>, Status> {
-        let patience = self.pool.config().connect_patience.map(|patience| Instant::now() + patience);
-        if let Some(until) = patience.filter(|until| self.deadline.is_none_or(|deadline| *until < deadline)) {
+    pub(crate) async fn connection(&self) -> Result<Arc<Connection>, Status> {
+        let wait = self.pool.config().connect_wait.map(|wait| Instant::now() + wait);
+        if let Some(until) = wait.filter(|until| self.deadline.is_none_or(|deadline| *until < deadline)) {
             return self.pool.ready(Some(until)).await.map_err(|failure| {
                 Status::unavailable(format!("last connection error: connection error: desc = \"{failure}\""))
             });
@@ -498,9 +498,9 @@ impl Client {
         })
     }
 
-    fn grpc(&self, link: &Link) -> Grpc<Channel> {
+    fn grpc(&self, conn: &Connection) -> Grpc<Channel> {
         let config = self.pool.config();
-        Grpc::new(link.channel.clone())
+        Grpc::new(conn.channel.clone())
             .max_decoding_message_size(config.recv_bytes_max)
             .max_encoding_message_size(usize::MAX)
     }
@@ -513,7 +513,7 @@ impl Client {
         if self.require_leader {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
         }
-        if let Some(token) = self.speaker.token() {
+        if let Some(token) = self.token_source.token() {
             let token = token.parse().map_err(|_| Status::invalid_argument("auth token is not a valid header value"))?;
             metadata.insert("token", token);
         }
@@ -531,11 +531,11 @@ impl Client {
         Err(Status::resource_exhausted(format!("trying to send message larger than max ({size} vs. {max})")))
     }
 
-    fn observe(&self, method: Method, attempt: usize, link: Option<&Link>, failure: Option<&Status>) {
+    fn observe(&self, method: Method, attempt: usize, conn: Option<&Connection>, failure: Option<&Status>) {
         if let Some(observer) = &self.pool.config().observer {
             observer(&Attempt {
                 target: self.pool.target(),
-                peer: link.map(|link| (link.peer.clone(), link.local.clone())),
+                peer: conn.map(|conn| (conn.peer.clone(), conn.local.clone())),
                 method: method.path,
                 attempt,
                 error: failure.map(|status| rpc_text(status.code(), status.message())),

@@ -31,30 +31,30 @@ pub enum Cause {
     /// The client started a TLS handshake, but the server did not respond with TLS.
     NotTls,
     /// The client used plaintext, but the server responded with TLS.
-    SpeaksTls,
+    UnexpectedTls,
     /// The server responded with HTTP/1 instead of HTTP/2.
-    SpeaksHttp1,
+    UnexpectedHttp1,
     /// The connection was closed before the server sent any data.
     Closed,
     /// The server accepted the connection, but sent nothing within the given timeout.
-    Mute(Duration),
+    PrefaceTimeout(Duration),
     /// The server's certificate is not signed by a trusted CA.
-    UnknownAuthority(Option<tls::Shown>),
+    UnknownAuthority(Option<tls::CertSummary>),
     /// The server's certificate has expired or is not yet valid.
-    OutOfTime(tls::Shown),
+    ExpiredOrNotYetValid(tls::CertSummary),
     /// The server's certificate is not valid for the host name.
     WrongName {
         /// Host name that the client expected.
         host: String,
         /// Details of the certificate that the server presented.
-        shown: tls::Shown,
+        cert: tls::CertSummary,
     },
     /// The server rejected the TLS handshake. Holds Go's text for the TLS alert.
     Alert(String),
     /// The client was connected, but the deadline expired before the response arrived.
-    NoAnswer,
+    NoResponse,
     /// The server returned an error.
-    Refusal {
+    Rejected {
         /// The gRPC status code.
         code: Code,
         /// The server's error message.
@@ -83,23 +83,23 @@ pub struct Failures(Arc<Mutex<BTreeMap<String, Cause>>>);
 
 impl Failures {
     /// Records the failure cause of `endpoint`, replacing any earlier one.
-    pub fn note(&self, endpoint: &str, cause: Cause) {
+    pub fn record(&self, endpoint: &str, cause: Cause) {
         let mut causes = self.0.lock();
         if causes.len() < ENDPOINTS_MAX || causes.contains_key(endpoint) {
-            causes.insert(endpoint.to_owned(), cause.bounded());
+            causes.insert(endpoint.to_owned(), cause.truncated());
         }
     }
 
     /// Records the failure cause of `endpoint` unless it already has one.
-    pub(crate) fn note_first(&self, endpoint: &str, cause: Cause) {
+    pub(crate) fn record_if_absent(&self, endpoint: &str, cause: Cause) {
         let is_known = self.0.lock().contains_key(endpoint);
         if !is_known {
-            self.note(endpoint, cause);
+            self.record(endpoint, cause);
         }
     }
 
     /// Clears the recorded causes of `endpoints`.
-    pub fn forget<'a>(&self, endpoints: impl IntoIterator<Item = &'a String>) {
+    pub fn clear<'a>(&self, endpoints: impl IntoIterator<Item = &'a String>) {
         let mut causes = self.0.lock();
         for endpoint in endpoints {
             causes.remove(endpoint);
@@ -120,19 +120,19 @@ impl Failures {
 
 impl Cause {
     /// Creates the cause for a standard etcd error that the caller inferred from a member's state instead of receiving it.
-    pub fn refusal(row: &api::Error) -> Cause {
-        Cause::Refusal { code: Code::from_i32(row.code() as i32), message: row.message().to_owned(), request_bytes: 0 }
+    pub fn rejected(error: &api::Error) -> Cause {
+        Cause::Rejected { code: Code::from_i32(error.code() as i32), message: error.message().to_owned(), request_bytes: 0 }
     }
 
     /// Truncates the message to `TEXT_BYTES_MAX`.
-    fn bounded(mut self) -> Cause {
+    fn truncated(mut self) -> Cause {
         let text = match &mut self {
             Cause::Unresolved(text)
             | Cause::Unreachable(text)
             | Cause::Alert(text)
             | Cause::Broken(text)
             | Cause::Other(text)
-            | Cause::Refusal { message: text, .. } => text,
+            | Cause::Rejected { message: text, .. } => text,
             _ => return self,
         };
         if text.len() > TEXT_BYTES_MAX {
@@ -143,46 +143,46 @@ impl Cause {
     }
 
     /// Classifies an OS error from `connect`.
-    pub(crate) fn of_connect(e: &io::Error) -> Cause {
+    pub(crate) fn from_connect_error(e: &io::Error) -> Cause {
         match e.kind() {
             io::ErrorKind::ConnectionRefused => Cause::Refused,
             io::ErrorKind::NotFound => Cause::NoSocket,
             io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable | io::ErrorKind::TimedOut => {
-                Cause::Unreachable(go::os_text(e))
+                Cause::Unreachable(go::format_os_error(e))
             }
             _ => Cause::Other(e.to_string()),
         }
     }
 
     /// Classifies a failed TLS handshake with `host`.
-    pub(crate) fn of_handshake(host: &str, failed: tls::Failed) -> Cause {
-        use tls::Reason;
-        match (failed.reason, failed.shown) {
-            (Reason::NotTls, _) => Cause::NotTls,
-            (Reason::Closed, _) => Cause::Closed,
-            (Reason::UnknownAuthority, shown) => Cause::UnknownAuthority(shown),
-            (Reason::OutOfTime, Some(shown)) => Cause::OutOfTime(shown),
-            (Reason::WrongName, Some(shown)) => Cause::WrongName { host: host.to_owned(), shown },
-            (Reason::Alert(alert), _) => Cause::Alert(alert),
+    pub(crate) fn from_handshake_error(host: &str, failed: tls::HandshakeError) -> Cause {
+        use tls::HandshakeErrorKind;
+        match (failed.reason, failed.peer_cert) {
+            (HandshakeErrorKind::NotTls, _) => Cause::NotTls,
+            (HandshakeErrorKind::Closed, _) => Cause::Closed,
+            (HandshakeErrorKind::UnknownAuthority, cert) => Cause::UnknownAuthority(cert),
+            (HandshakeErrorKind::OutsideValidity, Some(cert)) => Cause::ExpiredOrNotYetValid(cert),
+            (HandshakeErrorKind::HostnameMismatch, Some(cert)) => Cause::WrongName { host: host.to_owned(), cert },
+            (HandshakeErrorKind::Alert(alert), _) => Cause::Alert(alert),
             _ => Cause::Other(failed.text),
         }
     }
 
     /// Classifies a read error that occurred before the server's HTTP/2 preface arrived.
-    pub(crate) fn of_silence(why: &str) -> Cause {
-        match tls::alert(why) {
+    pub(crate) fn from_preface_error(reason: &str) -> Cause {
+        match tls::alert(reason) {
             Some(alert) => Cause::Alert(alert.to_owned()),
             None => Cause::Closed,
         }
     }
 
     /// Detects from the server's first bytes that it uses TLS or HTTP/1 instead of HTTP/2.
-    pub(crate) fn of_first_bytes(bytes: &[u8]) -> Option<Cause> {
+    pub(crate) fn from_first_bytes(bytes: &[u8]) -> Option<Cause> {
         /// TLS record types that a server may send first: alert and handshake.
         const RECORDS: [u8; 2] = [0x15, 0x16];
         match bytes {
-            [kind, 3, ..] if RECORDS.contains(kind) => Some(Cause::SpeaksTls),
-            _ if bytes.starts_with(b"HTTP/1") => Some(Cause::SpeaksHttp1),
+            [kind, 3, ..] if RECORDS.contains(kind) => Some(Cause::UnexpectedTls),
+            _ if bytes.starts_with(b"HTTP/1") => Some(Cause::UnexpectedHttp1),
             _ => None,
         }
     }
@@ -193,23 +193,23 @@ mod tests {
     use super::{Cause, ENDPOINTS_MAX, Failures, TEXT_BYTES_MAX};
 
     #[test]
-    fn the_last_cause_of_an_endpoint_counts_until_a_call_ends_well() {
+    fn latest_cause_is_kept_until_cleared() {
         let failures = Failures::default();
-        failures.note("a", Cause::Refused);
-        failures.note("b", Cause::NotTls);
-        failures.note("a", Cause::Closed);
-        failures.note_first("a", Cause::Refused);
+        failures.record("a", Cause::Refused);
+        failures.record("b", Cause::NotTls);
+        failures.record("a", Cause::Closed);
+        failures.record_if_absent("a", Cause::Refused);
         let causes: Vec<Cause> = failures.list().into_iter().map(|failure| failure.cause).collect();
         assert_eq!(causes, [Cause::Closed, Cause::NotTls]);
-        failures.forget(&["a".to_owned()]);
+        failures.clear(&["a".to_owned()]);
         assert_eq!(failures.list().iter().map(|failure| failure.endpoint.as_str()).collect::<Vec<_>>(), ["b"]);
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn recorded_causes_are_bounded() {
         let failures = Failures::default();
         for n in 0..2 * ENDPOINTS_MAX {
-            failures.note(&n.to_string(), Cause::Other("ä".repeat(TEXT_BYTES_MAX)));
+            failures.record(&n.to_string(), Cause::Other("ä".repeat(TEXT_BYTES_MAX)));
         }
         let list = failures.list();
         assert_eq!(list.len(), ENDPOINTS_MAX);
@@ -219,11 +219,11 @@ mod tests {
     }
 
     #[test]
-    fn a_servers_first_bytes_tell_what_it_speaks() {
-        assert_eq!(Cause::of_first_bytes(&[0x15, 3, 1, 0, 2, 2, 70]), Some(Cause::SpeaksTls));
-        assert_eq!(Cause::of_first_bytes(b"HTTP/1.0 400 Bad Request"), Some(Cause::SpeaksHttp1));
+    fn first_bytes_identify_the_protocol() {
+        assert_eq!(Cause::from_first_bytes(&[0x15, 3, 1, 0, 2, 2, 70]), Some(Cause::UnexpectedTls));
+        assert_eq!(Cause::from_first_bytes(b"HTTP/1.0 400 Bad Request"), Some(Cause::UnexpectedHttp1));
         // An HTTP/2 SETTINGS frame.
-        assert_eq!(Cause::of_first_bytes(&[0, 0, 18, 4, 0, 0, 0, 0, 0]), None);
-        assert_eq!(Cause::of_first_bytes(&[]), None);
+        assert_eq!(Cause::from_first_bytes(&[0, 0, 18, 4, 0, 0, 0, 0, 0]), None);
+        assert_eq!(Cause::from_first_bytes(&[]), None);
     }
 }

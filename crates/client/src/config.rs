@@ -29,7 +29,7 @@ pub struct Config {
     /// Whether to send keepalive pings even when no call is active.
     pub keepalive_idle: bool,
     /// How long a call waits for a connection before it fails with `Unavailable`. If `None`, it waits until its deadline.
-    pub connect_patience: Option<Duration>,
+    pub connect_wait: Option<Duration>,
     /// Maximum request size, in bytes.
     pub send_bytes_max: usize,
     /// Maximum response size, in bytes.
@@ -53,7 +53,7 @@ impl Default for Config {
             keepalive_time: None,
             keepalive_timeout: Duration::from_secs(6),
             keepalive_idle: false,
-            connect_patience: None,
+            connect_wait: None,
             send_bytes_max: SEND_BYTES_MAX,
             recv_bytes_max: i32::MAX as usize,
             user: None,
@@ -81,7 +81,7 @@ pub enum Address {
 
 /// Whether an endpoint's scheme requires TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Demand {
+pub enum TlsMode {
     /// Never use TLS (scheme `http`).
     Plain,
     /// Always use TLS (schemes `https` and `unixs`).
@@ -90,15 +90,15 @@ pub enum Demand {
     Either,
 }
 
-impl Demand {
+impl TlsMode {
     /// Returns the mode for an endpoint's scheme, by clientv3's rules (`endpoint.RequiresCredentials`).
-    pub fn of(endpoint: &str) -> Demand {
+    pub fn of(endpoint: &str) -> TlsMode {
         let scheme = endpoint.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
         match scheme.as_deref() {
-            _ if endpoint.starts_with("unixs:") => Demand::Tls,
-            Some("https") => Demand::Tls,
-            Some("http") => Demand::Plain,
-            _ => Demand::Either,
+            _ if endpoint.starts_with("unixs:") => TlsMode::Tls,
+            Some("https") => TlsMode::Tls,
+            Some("http") => TlsMode::Plain,
+            _ => TlsMode::Either,
         }
     }
 }
@@ -109,7 +109,7 @@ impl Address {
         if let Some(path) = endpoint.strip_prefix("unix:").or_else(|| endpoint.strip_prefix("unixs:")) {
             return Address::Unix(path.strip_prefix("//").unwrap_or(path).to_owned());
         }
-        let Some((_, rest)) = endpoint.split_once("://").filter(|_| Demand::of(endpoint) != Demand::Either) else {
+        let Some((_, rest)) = endpoint.split_once("://").filter(|_| TlsMode::of(endpoint) != TlsMode::Either) else {
             return Address::Tcp(endpoint.to_owned());
         };
         // Go rejects `https://[127.0.0.1]:2379` since 1.25, but kubeadm's older probes use that form.
@@ -146,38 +146,38 @@ impl Config {
     ///
     /// # Errors
     /// Returns Go's error text if the TLS files are invalid or there is no trusted CA.
-    pub(crate) fn secure(&self) -> Result<Option<tls::Client>, String> {
-        let demand = self.endpoints.first().map_or(Demand::Either, |endpoint| Demand::of(endpoint));
-        let settings = match (demand, &self.tls) {
-            (Demand::Plain, _) | (Demand::Either, None) => return Ok(None),
+    pub(crate) fn tls_client(&self) -> Result<Option<tls::Client>, String> {
+        let mode = self.endpoints.first().map_or(TlsMode::Either, |endpoint| TlsMode::of(endpoint));
+        let settings = match (mode, &self.tls) {
+            (TlsMode::Plain, _) | (TlsMode::Either, None) => return Ok(None),
             (_, settings) => settings.clone().unwrap_or_default(),
         };
-        tls::Client::new(tls::Live::open(settings)?, &["h2"]).map(Some)
+        tls::Client::new(tls::CertStore::open(settings)?, &["h2"]).map(Some)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::Address::{self, Tcp, Unix};
-    use super::Demand;
+    use super::TlsMode;
 
     #[test]
-    fn endpoints_are_read_as_clientv3_reads_them() {
-        for (text, address, demand, name) in [
-            ("127.0.0.1:2379", Tcp("127.0.0.1:2379".into()), Demand::Either, "127.0.0.1"),
-            ("http://a:1/path", Tcp("a:1".into()), Demand::Plain, "a"),
-            ("https://a:1/path", Tcp("a:1".into()), Demand::Tls, "a"),
-            ("https://[::1]:1", Tcp("[::1]:1".into()), Demand::Tls, "::1"),
-            ("HTTPS://u@a:1?q", Tcp("a:1".into()), Demand::Tls, "a"),
-            ("https://[fe80::1%25eth0]:1", Tcp("[fe80::1%eth0]:1".into()), Demand::Tls, "fe80::1"),
-            ("https://[127.0.0.1]:2379/", Tcp("[127.0.0.1]:2379".into()), Demand::Tls, "127.0.0.1"),
-            ("unix:///run/etcd.sock", Unix("/run/etcd.sock".into()), Demand::Either, "etcd.sock"),
-            ("unix:etcd.sock", Unix("etcd.sock".into()), Demand::Either, "etcd.sock"),
-            ("unixs://localhost:1", Unix("localhost:1".into()), Demand::Tls, "localhost"),
-            ("unixs:a", Unix("a".into()), Demand::Tls, "a"),
+    fn endpoint_parsing_matches_clientv3() {
+        for (text, address, mode, name) in [
+            ("127.0.0.1:2379", Tcp("127.0.0.1:2379".into()), TlsMode::Either, "127.0.0.1"),
+            ("http://a:1/path", Tcp("a:1".into()), TlsMode::Plain, "a"),
+            ("https://a:1/path", Tcp("a:1".into()), TlsMode::Tls, "a"),
+            ("https://[::1]:1", Tcp("[::1]:1".into()), TlsMode::Tls, "::1"),
+            ("HTTPS://u@a:1?q", Tcp("a:1".into()), TlsMode::Tls, "a"),
+            ("https://[fe80::1%25eth0]:1", Tcp("[fe80::1%eth0]:1".into()), TlsMode::Tls, "fe80::1"),
+            ("https://[127.0.0.1]:2379/", Tcp("[127.0.0.1]:2379".into()), TlsMode::Tls, "127.0.0.1"),
+            ("unix:///run/etcd.sock", Unix("/run/etcd.sock".into()), TlsMode::Either, "etcd.sock"),
+            ("unix:etcd.sock", Unix("etcd.sock".into()), TlsMode::Either, "etcd.sock"),
+            ("unixs://localhost:1", Unix("localhost:1".into()), TlsMode::Tls, "localhost"),
+            ("unixs:a", Unix("a".into()), TlsMode::Tls, "a"),
         ] {
             assert_eq!(Address::parse(text), address, "{text}");
-            assert_eq!(Demand::of(text), demand, "{text}");
+            assert_eq!(TlsMode::of(text), mode, "{text}");
             assert_eq!(address.server_name(), name, "{text}");
         }
     }

@@ -28,7 +28,7 @@ const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(20);
 /// grpc-go's DNS resolver uses this port for a proxy that has none, whatever its scheme.
 const PROXY_PORT_DEFAULT: &str = "443";
 /// Idle time after which TCP keepalive probes start.
-const IDLE: Duration = Duration::from_secs(60);
+const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// HTTP/2 receive window per stream, raised so that a large response does not wait for a window update every 64 KiB.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// HTTP/2 receive window per connection, set to the protocol maximum. Unread streams count against it, so a smaller window lets a few of them stall all other calls on the connection, which in the grpc-proxy belong to other clients. The stream window still bounds each stream's memory.
@@ -38,19 +38,19 @@ const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 const DIALING: &str = "transport: Error while dialing: ";
 const NO_PREFACE: &str = "error reading server preface: ";
 
-trait Bytes: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Bytes for T {}
+trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
-type Io = TokioIo<Heard>;
+type Io = TokioIo<MonitoredStream>;
 
 /// Stream wrapper that reports the result of the first read, and marks the connection as lost when dropped.
-struct Heard {
-    inner: Box<dyn Bytes>,
-    first: Option<oneshot::Sender<Result<Option<Cause>, String>>>,
+struct MonitoredStream {
+    inner: Box<dyn Transport>,
+    first_read: Option<oneshot::Sender<Result<Option<Cause>, String>>>,
     lost: Arc<AtomicBool>,
 }
 
-impl Drop for Heard {
+impl Drop for MonitoredStream {
     fn drop(&mut self) {
         self.lost.store(true, Ordering::Relaxed);
     }
@@ -58,31 +58,31 @@ impl Drop for Heard {
 
 /// A failure to establish a connection.
 #[derive(Debug)]
-pub struct Undialled {
+pub struct DialError {
     /// The error message, as grpc-go would format it.
     pub text: String,
     pub cause: Cause,
 }
 
-impl AsyncRead for Heard {
+impl AsyncRead for MonitoredStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let outcome = Pin::new(&mut self.inner).poll_read(cx, buffer);
-        let heard = match &outcome {
+        let preface = match &outcome {
             Poll::Pending => return outcome,
             Poll::Ready(Ok(())) if buffer.filled().len() == before => Err("EOF".to_owned()),
-            Poll::Ready(Ok(())) => Ok(Cause::of_first_bytes(&buffer.filled()[before..])),
-            Poll::Ready(Err(e)) => Err(tls::told(e)),
+            Poll::Ready(Ok(())) => Ok(Cause::from_first_bytes(&buffer.filled()[before..])),
+            Poll::Ready(Err(e)) => Err(tls::format_error(e)),
         };
-        if let Some(first) = self.first.take() {
+        if let Some(first) = self.first_read.take() {
             // The receiver is gone if the connection attempt timed out.
-            let _ = first.send(heard);
+            let _ = first.send(preface);
         }
         outcome
     }
 }
 
-impl AsyncWrite for Heard {
+impl AsyncWrite for MonitoredStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.inner).poll_write(cx, bytes)
     }
@@ -98,7 +98,7 @@ impl AsyncWrite for Heard {
 
 /// An established connection.
 #[derive(Debug)]
-pub struct Link {
+pub struct Connection {
     /// The endpoint as written in the configuration.
     pub endpoint: String,
     pub channel: Channel,
@@ -107,9 +107,9 @@ pub struct Link {
     lost: Arc<AtomicBool>,
 }
 
-impl Link {
+impl Connection {
     /// Marks the connection as broken, so that the pool stops using it.
-    pub fn lose(&self) {
+    pub fn mark_lost(&self) {
         self.lost.store(true, Ordering::Relaxed);
     }
 
@@ -134,45 +134,45 @@ pub fn attempt_timeout(config: &Config, has_timed_out: bool) -> Duration {
 pub async fn dial(
     name: &str,
     config: &Config,
-    secure: Option<&tls::Client>,
+    tls_client: Option<&tls::Client>,
     timeout: Duration,
-) -> Result<Link, Undialled> {
-    let (address, end) = (&Address::parse(name), tokio::time::Instant::now() + timeout);
+) -> Result<Connection, DialError> {
+    let (address, deadline) = (&Address::parse(name), tokio::time::Instant::now() + timeout);
     // grpc-go uses no proxy for any endpoint if the first one is exempt.
     let first = config.endpoints.first().map(|first| Address::parse(first));
     let may_proxy = !matches!(&first, Some(Address::Tcp(first)) if proxy_for(first).is_none());
-    let connect = open(address, secure, may_proxy);
-    let (stream, peer, local) = match tokio::time::timeout_at(end, connect).await {
+    let connect = open(address, tls_client, may_proxy);
+    let (stream, peer, local) = match tokio::time::timeout_at(deadline, connect).await {
         Ok(outcome) => outcome?,
         Err(_) => {
             let text = format!("{DIALING}{}: i/o timeout", dial_text(address));
-            return Err(Undialled { text, cause: Cause::DialTimeout(timeout) });
+            return Err(DialError { text, cause: Cause::DialTimeout(timeout) });
         }
     };
-    let (first, heard) = oneshot::channel();
+    let (first, preface) = oneshot::channel();
     let lost = Arc::new(AtomicBool::new(false));
-    let io = TokioIo::new(Heard { inner: stream, first: Some(first), lost: lost.clone() });
-    let other = |text: String| Undialled { cause: Cause::Other(text.clone()), text };
-    let connected = endpoint(address, config).connect_with_connector(Once(Some(io))).await;
+    let io = TokioIo::new(MonitoredStream { inner: stream, first_read: Some(first), lost: lost.clone() });
+    let other = |text: String| DialError { cause: Cause::Other(text.clone()), text };
+    let connected = endpoint(address, config).connect_with_connector(OneShotConnector(Some(io))).await;
     let channel = connected.map_err(|e| other(e.to_string()))?;
-    let lacking = match tokio::time::timeout_at(end, heard).await {
+    let failure = match tokio::time::timeout_at(deadline, preface).await {
         Ok(Ok(Ok(None))) => {
             let endpoint = name.to_owned();
-            return Ok(Link { endpoint, channel, peer, local, lost });
+            return Ok(Connection { endpoint, channel, peer, local, lost });
         }
         // Go reports an unexpected EOF here, because a TLS alert is shorter than an HTTP/2 frame header.
-        Ok(Ok(Ok(Some(Cause::SpeaksTls)))) => (format!("{NO_PREFACE}unexpected EOF"), Cause::SpeaksTls),
+        Ok(Ok(Ok(Some(Cause::UnexpectedTls)))) => (format!("{NO_PREFACE}unexpected EOF"), Cause::UnexpectedTls),
         Ok(Ok(Ok(Some(cause)))) => (format!("{NO_PREFACE}http2: frame too large"), cause),
-        Ok(Ok(Err(why))) => (format!("{NO_PREFACE}{why}"), Cause::of_silence(&why)),
+        Ok(Ok(Err(reason))) => (format!("{NO_PREFACE}{reason}"), Cause::from_preface_error(&reason)),
         // A write failed, so the connection was dropped before the first read.
         Ok(Err(_)) => (format!("{NO_PREFACE}write: broken pipe"), Cause::Closed),
         Err(_) => {
             let waited = go::format_duration(timeout);
             let text = format!("{NO_PREFACE}read {local}->{peer}: no response within {waited}");
-            (text, Cause::Mute(timeout))
+            (text, Cause::PrefaceTimeout(timeout))
         }
     };
-    Err(Undialled { text: lacking.0, cause: lacking.1 })
+    Err(DialError { text: failure.0, cause: failure.1 })
 }
 
 fn endpoint(address: &Address, config: &Config) -> Endpoint {
@@ -241,53 +241,53 @@ async fn tunnel(proxy: &go::Url, authority: &str) -> io::Result<TcpStream> {
 
 async fn open(
     address: &Address,
-    secure: Option<&tls::Client>,
+    tls_client: Option<&tls::Client>,
     may_proxy: bool,
-) -> Result<(Box<dyn Bytes>, String, String), Undialled> {
-    let failed = |cause: Cause, e: &io::Error| Undialled {
+) -> Result<(Box<dyn Transport>, String, String), DialError> {
+    let failed = |cause: Cause, e: &io::Error| DialError {
         text: format!("{DIALING}{}: {}", dial_text(address), go_text(e)),
         cause,
     };
-    let unconnected = |e: io::Error| failed(Cause::of_connect(&e), &e);
+    let connect_error = |e: io::Error| failed(Cause::from_connect_error(&e), &e);
     match address {
         Address::Tcp(host) => {
             let stream = match proxy_for(host).filter(|_| may_proxy) {
                 Some(proxy) => tunnel(proxy, host).await.map_err(|e| failed(Cause::Other(e.to_string()), &e))?,
                 None => {
-                    let found = resolve(host).await.map_err(|e| failed(Cause::Unresolved(e.to_string()), &e))?;
-                    tls::dial(found, None).await.map_err(unconnected)?
+                    let addresses = resolve(host).await.map_err(|e| failed(Cause::Unresolved(e.to_string()), &e))?;
+                    tls::dial(addresses, None).await.map_err(connect_error)?
                 }
             };
-            stream.set_nodelay(true).map_err(unconnected)?;
-            notice_silence(&stream).map_err(unconnected)?;
+            stream.set_nodelay(true).map_err(connect_error)?;
+            enable_tcp_keepalive(&stream).map_err(connect_error)?;
             let name = |a: io::Result<SocketAddr>| a.map(|a| a.to_string()).unwrap_or_default();
             let (peer, local) = (name(stream.peer_addr()), name(stream.local_addr()));
-            Ok((secured(stream, address, secure).await?, peer, local))
+            Ok((maybe_wrap_tls(stream, address, tls_client).await?, peer, local))
         }
         Address::Unix(path) => {
-            let stream = UnixStream::connect(path).await.map_err(unconnected)?;
-            Ok((secured(stream, address, secure).await?, path.clone(), "@".into()))
+            let stream = UnixStream::connect(path).await.map_err(connect_error)?;
+            Ok((maybe_wrap_tls(stream, address, tls_client).await?, path.clone(), "@".into()))
         }
     }
 }
 
 /// Enables TCP keepalive. An idle watch sends nothing, so it would otherwise never notice a dead host or a dropped NAT mapping. grpc-go enables it too, with the system default of two hours.
-fn notice_silence(stream: &TcpStream) -> io::Result<()> {
+fn enable_tcp_keepalive(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, IDLE)?;
-    Ok(sockopt::set_tcp_keepintvl(stream, IDLE / 4)?)
+    sockopt::set_tcp_keepidle(stream, TCP_KEEPALIVE_IDLE)?;
+    Ok(sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE_IDLE / 4)?)
 }
 
-async fn secured<S>(stream: S, address: &Address, secure: Option<&tls::Client>) -> Result<Box<dyn Bytes>, Undialled>
+async fn maybe_wrap_tls<S>(stream: S, address: &Address, tls_client: Option<&tls::Client>) -> Result<Box<dyn Transport>, DialError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let Some(secure) = secure else { return Ok(Box::new(stream)) };
-    match secure.shake(address.server_name(), stream).await {
+    let Some(tls_client) = tls_client else { return Ok(Box::new(stream)) };
+    match tls_client.handshake(address.server_name(), stream).await {
         Ok(stream) => Ok(Box::new(stream)),
         Err(failed) => {
             let text = format!("transport: authentication handshake failed: {}", failed.text);
-            Err(Undialled { text, cause: Cause::of_handshake(address.server_name(), failed) })
+            Err(DialError { text, cause: Cause::from_handshake_error(address.server_name(), failed) })
         }
     }
 }
@@ -316,30 +316,30 @@ fn go_text(e: &io::Error) -> String {
 
 /// Error for a request that was never sent because its connection had already closed.
 #[derive(Debug)]
-pub struct Spent;
+pub struct ConnectionClosed;
 
-impl std::fmt::Display for Spent {
+impl std::fmt::Display for ConnectionClosed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("connection closed")
     }
 }
 
-impl std::error::Error for Spent {}
+impl std::error::Error for ConnectionClosed {}
 
 /// A tonic connector that yields one established connection and fails every reconnect.
-struct Once(Option<Io>);
+struct OneShotConnector(Option<Io>);
 
-impl tower_service::Service<Uri> for Once {
+impl tower_service::Service<Uri> for OneShotConnector {
     type Response = Io;
-    type Error = Spent;
-    type Future = Ready<Result<Io, Spent>>;
+    type Error = ConnectionClosed;
+    type Future = Ready<Result<Io, ConnectionClosed>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Spent>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), ConnectionClosed>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        ready(self.0.take().ok_or(Spent))
+        ready(self.0.take().ok_or(ConnectionClosed))
     }
 }
 
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn the_authority_is_the_one_that_clientv3_sends() {
+    fn authority_matches_clientv3() {
         for (text, authority) in [
             ("unix:localhost:20000", "localhost:20000"),
             ("unixs://localhost:20000", "localhost:20000"),

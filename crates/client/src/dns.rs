@@ -41,7 +41,7 @@ pub struct Record {
 
 /// An endpoint discovered through an SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct SrvEndpoint {
     /// Endpoint URL. The scheme depends on the service name under which the record was found.
     pub url: String,
     /// The SRV record, with the trailing dot removed from its target.
@@ -58,25 +58,25 @@ pub struct Resolver {
     /// Number of passes over all servers.
     pub attempts: u32,
     /// Search domains. For a name with fewer than `ndots` dots, they are tried before the bare name.
-    pub suffixes: Vec<String>,
+    pub search_domains: Vec<String>,
     /// Minimum number of dots for a name to be tried without a search domain first.
-    pub dots: usize,
+    pub ndots: usize,
 }
 
 /// Why a query to one name server failed.
 #[derive(Debug)]
-enum Fault {
+enum QueryError {
     /// The name does not exist, so other servers need not be queried.
-    Unknown,
+    NoSuchHost,
     /// This server failed, but another may succeed.
     Failed(String),
 }
 
-impl From<io::Error> for Fault {
-    fn from(e: io::Error) -> Fault {
+impl From<io::Error> for QueryError {
+    fn from(e: io::Error) -> QueryError {
         match e.kind() {
-            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Fault::Failed("i/o timeout".into()),
-            _ => Fault::Failed(go::os_text(&e)),
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => QueryError::Failed("i/o timeout".into()),
+            _ => QueryError::Failed(go::format_os_error(&e)),
         }
     }
 }
@@ -89,7 +89,7 @@ impl Resolver {
 
     fn parse(text: &str) -> Resolver {
         let mut resolver =
-            Resolver { servers: Vec::new(), timeout: TIMEOUT, attempts: ATTEMPTS, suffixes: Vec::new(), dots: 1 };
+            Resolver { servers: Vec::new(), timeout: TIMEOUT, attempts: ATTEMPTS, search_domains: Vec::new(), ndots: 1 };
         for line in text.lines().filter(|line| !line.starts_with(['#', ';'])) {
             let mut words = line.split_whitespace();
             match words.next() {
@@ -98,13 +98,13 @@ impl Resolver {
                     resolver.servers.extend(server.map(|ip| SocketAddr::new(ip, PORT)));
                 }
                 // The last `search` or `domain` line wins.
-                Some("search" | "domain") => resolver.suffixes = words.map(str::to_owned).collect(),
+                Some("search" | "domain") => resolver.search_domains = words.map(str::to_owned).collect(),
                 Some("options") => words.for_each(|option| resolver.option(option)),
                 _ => {}
             }
         }
         resolver.servers.truncate(SERVERS_MAX);
-        resolver.suffixes.truncate(SUFFIXES_MAX);
+        resolver.search_domains.truncate(SUFFIXES_MAX);
         if resolver.servers.is_empty() {
             resolver.servers.push((Ipv4Addr::LOCALHOST, PORT).into());
         }
@@ -117,7 +117,7 @@ impl Resolver {
         match name {
             "timeout" => self.timeout = Duration::from_secs(u64::from(value.clamp(1, 30))),
             "attempts" => self.attempts = value.clamp(1, 5),
-            "ndots" => self.dots = value.min(15) as usize,
+            "ndots" => self.ndots = value.min(15) as usize,
             _ => {}
         }
     }
@@ -129,11 +129,11 @@ impl Resolver {
     pub fn srv(&self, name: &str) -> Result<Vec<Record>, String> {
         let mut failure = None;
         for candidate in self.candidates(name) {
-            match self.ask_all(&candidate, TYPE::SRV) {
+            match self.query_servers(&candidate, TYPE::SRV) {
                 Ok(records) => return Ok(records),
                 // Prefer the error for the name as given over errors for its search domain variants.
-                Err(why) if candidate.trim_end_matches('.') == name.trim_end_matches('.') => failure = Some(why),
-                Err(why) => drop(failure.get_or_insert(why)),
+                Err(reason) if candidate.trim_end_matches('.') == name.trim_end_matches('.') => failure = Some(reason),
+                Err(reason) => drop(failure.get_or_insert(reason)),
             }
         }
         Err(format!("lookup {name}{}", failure.unwrap_or_else(|| ": no such host".into())))
@@ -143,7 +143,7 @@ impl Resolver {
     ///
     /// # Errors
     /// Returns Go's error text if both the TLS and the plaintext lookup fail.
-    pub fn client_endpoints(&self, domain: &str, name: &str) -> Result<Vec<Found>, String> {
+    pub fn client_endpoints(&self, domain: &str, name: &str) -> Result<Vec<SrvEndpoint>, String> {
         let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
         let (mut found, mut failures) = (Vec::new(), Vec::new());
         for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
@@ -151,9 +151,9 @@ impl Resolver {
                 Ok(records) => found.extend(records.into_iter().map(|mut record| {
                     record.target.truncate(record.target.trim_end_matches('.').len());
                     // An SRV target is a host name, so it never needs IPv6 brackets.
-                    Found { url: format!("{scheme}://{}:{}", record.target, record.port), record }
+                    SrvEndpoint { url: format!("{scheme}://{}:{}", record.target, record.port), record }
                 })),
-                Err(why) => failures.push(why),
+                Err(reason) => failures.push(reason),
             }
         }
         match failures.len() {
@@ -166,12 +166,12 @@ impl Resolver {
     ///
     /// # Errors
     /// Returns Go's error text if there is no record or no server responded.
-    pub fn names(&self, address: IpAddr) -> Result<Vec<String>, String> {
-        let known = named_by(&fs::read_to_string(HOSTS).unwrap_or_default(), address);
+    pub fn reverse_lookup(&self, address: IpAddr) -> Result<Vec<String>, String> {
+        let known = hosts_file_names(&fs::read_to_string(HOSTS).unwrap_or_default(), address);
         if !known.is_empty() {
             return Ok(known);
         }
-        let found = self.ask_all(&reverse(address), TYPE::PTR).map_err(|why| format!("lookup {address}{why}"))?;
+        let found = self.query_servers(&reverse(address), TYPE::PTR).map_err(|reason| format!("lookup {address}{reason}"))?;
         Ok(found.into_iter().map(|record| record.target).collect())
     }
 
@@ -180,20 +180,20 @@ impl Resolver {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
-        let mut names: Vec<String> = self.suffixes.iter().map(|suffix| format!("{name}.{suffix}")).collect();
-        let enough = name.bytes().filter(|b| *b == b'.').count() >= self.dots;
+        let mut names: Vec<String> = self.search_domains.iter().map(|suffix| format!("{name}.{suffix}")).collect();
+        let enough = name.bytes().filter(|b| *b == b'.').count() >= self.ndots;
         names.insert(if enough { 0 } else { names.len() }, name.to_owned());
         names
     }
 
-    fn ask_all(&self, name: &str, kind: TYPE) -> Result<Vec<Record>, String> {
+    fn query_servers(&self, name: &str, kind: TYPE) -> Result<Vec<Record>, String> {
         let mut last = ": no such host".to_owned();
         for _ in 0..self.attempts {
             for server in &self.servers {
-                match ask(*server, name, kind, self.timeout) {
+                match query_server(*server, name, kind, self.timeout) {
                     Ok(records) => return Ok(records),
-                    Err(Fault::Unknown) => return Err(format!(" on {server}: no such host")),
-                    Err(Fault::Failed(why)) => last = format!(" on {server}: {why}"),
+                    Err(QueryError::NoSuchHost) => return Err(format!(" on {server}: no such host")),
+                    Err(QueryError::Failed(reason)) => last = format!(" on {server}: {reason}"),
                 }
             }
         }
@@ -202,7 +202,7 @@ impl Resolver {
 }
 
 /// Returns the names of `address` in the contents of a hosts file.
-fn named_by(hosts: &str, address: IpAddr) -> Vec<String> {
+fn hosts_file_names(hosts: &str, address: IpAddr) -> Vec<String> {
     let lines = hosts.lines().map(|line| line.split('#').next().unwrap_or_default());
     let mut found = Vec::new();
     for mut words in lines.map(str::split_whitespace) {
@@ -227,21 +227,21 @@ fn reverse(address: IpAddr) -> String {
     }
 }
 
-fn ask(server: SocketAddr, name: &str, kind: TYPE, timeout: Duration) -> Result<Vec<Record>, Fault> {
+fn query_server(server: SocketAddr, name: &str, kind: TYPE, timeout: Duration) -> Result<Vec<Record>, QueryError> {
     let mut id = [0; 2];
-    getrandom::fill(&mut id).map_err(|e| Fault::Failed(e.to_string()))?;
+    getrandom::fill(&mut id).map_err(|e| QueryError::Failed(e.to_string()))?;
     let id = u16::from_be_bytes(id);
-    let question = question(id, name, kind)?;
-    let answer = by_datagram(server, &question, id, timeout)?;
-    match records(&answer, id)? {
+    let question = encode_query(id, name, kind)?;
+    let response = exchange_udp(server, &question, id, timeout)?;
+    match parse_records(&response, id)? {
         Some(records) => Ok(records),
-        None => records(&by_stream(server, &question, timeout)?, id)?
-            .ok_or_else(|| Fault::Failed("server misbehaving".into())),
+        None => parse_records(&exchange_tcp(server, &question, timeout)?, id)?
+            .ok_or_else(|| QueryError::Failed("server misbehaving".into())),
     }
 }
 
-fn question(id: u16, name: &str, kind: TYPE) -> Result<Vec<u8>, Fault> {
-    let bad = |e: simple_dns::SimpleDnsError| Fault::Failed(e.to_string());
+fn encode_query(id: u16, name: &str, kind: TYPE) -> Result<Vec<u8>, QueryError> {
+    let bad = |e: simple_dns::SimpleDnsError| QueryError::Failed(e.to_string());
     let mut packet = Packet::new_query(id);
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
     let name = Name::new(name.trim_end_matches('.')).map_err(bad)?;
@@ -250,7 +250,7 @@ fn question(id: u16, name: &str, kind: TYPE) -> Result<Vec<u8>, Fault> {
 }
 
 /// Sends a query over UDP. Ignores datagrams that do not match the query, because they may be spoofed.
-fn by_datagram(server: SocketAddr, question: &[u8], id: u16, timeout: Duration) -> Result<Vec<u8>, Fault> {
+fn exchange_udp(server: SocketAddr, question: &[u8], id: u16, timeout: Duration) -> Result<Vec<u8>, QueryError> {
     let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(server)?;
@@ -260,54 +260,54 @@ fn by_datagram(server: SocketAddr, question: &[u8], id: u16, timeout: Duration) 
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            return Err(Fault::Failed("i/o timeout".into()));
+            return Err(QueryError::Failed("i/o timeout".into()));
         }
         socket.set_read_timeout(Some(left))?;
         let length = socket.recv(&mut buffer)?;
-        if is_answer(&buffer[..length], question, id) {
+        if is_response_to(&buffer[..length], question, id) {
             buffer.truncate(length);
             return Ok(buffer);
         }
     }
 }
 
-fn by_stream(server: SocketAddr, question: &[u8], timeout: Duration) -> Result<Vec<u8>, Fault> {
+fn exchange_tcp(server: SocketAddr, question: &[u8], timeout: Duration) -> Result<Vec<u8>, QueryError> {
     let mut stream = TcpStream::connect_timeout(&server, timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
-    let length = u16::try_from(question.len()).map_err(|_| Fault::Failed("the name is too long".into()))?;
+    let length = u16::try_from(question.len()).map_err(|_| QueryError::Failed("the name is too long".into()))?;
     stream.write_all(&[&length.to_be_bytes(), question].concat())?;
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;
-    let mut answer = vec![0; usize::from(u16::from_be_bytes(length))];
-    stream.read_exact(&mut answer)?;
-    Ok(answer)
+    let mut response = vec![0; usize::from(u16::from_be_bytes(length))];
+    stream.read_exact(&mut response)?;
+    Ok(response)
 }
 
 /// Returns the number of records in `bytes`, or `None` if it is not a response to `question`. Exposes the parser of untrusted input for fuzzing.
 pub fn count_records(bytes: &[u8], question: &[u8], id: u16) -> Option<usize> {
-    is_answer(bytes, question, id).then(|| records(bytes, id).ok().flatten().map_or(0, |found| found.len()))
+    is_response_to(bytes, question, id).then(|| parse_records(bytes, id).ok().flatten().map_or(0, |found| found.len()))
 }
 
 /// Parses the contents of a `resolv.conf` and returns the number of name servers and search domains in effect.
 pub fn count_servers(text: &str) -> (usize, usize) {
     let resolver = Resolver::parse(text);
-    (resolver.servers.len(), resolver.suffixes.len())
+    (resolver.servers.len(), resolver.search_domains.len())
 }
 
 /// Returns whether `bytes` is a response with the given ID that echoes `question`.
-fn is_answer(bytes: &[u8], question: &[u8], id: u16) -> bool {
-    let (Ok(answer), Ok(asked)) = (Packet::parse(bytes), Packet::parse(question)) else { return false };
+fn is_response_to(bytes: &[u8], question: &[u8], id: u16) -> bool {
+    let (Ok(response), Ok(query)) = (Packet::parse(bytes), Packet::parse(question)) else { return false };
     let same = |a: &Question<'_>, b: &Question<'_>| a.qname == b.qname && a.qtype == b.qtype;
-    answer.id() == id
-        && answer.has_flags(PacketFlag::RESPONSE)
-        && answer.questions.len() == 1
-        && asked.questions.iter().zip(&answer.questions).all(|(a, b)| same(a, b))
+    response.id() == id
+        && response.has_flags(PacketFlag::RESPONSE)
+        && response.questions.len() == 1
+        && query.questions.iter().zip(&response.questions).all(|(a, b)| same(a, b))
 }
 
 /// Parses the records of a response. Returns `None` if the response is truncated.
-fn records(bytes: &[u8], id: u16) -> Result<Option<Vec<Record>>, Fault> {
-    let misbehaving = || Fault::Failed("server misbehaving".into());
+fn parse_records(bytes: &[u8], id: u16) -> Result<Option<Vec<Record>>, QueryError> {
+    let misbehaving = || QueryError::Failed("server misbehaving".into());
     let packet = Packet::parse(bytes).map_err(|_| misbehaving())?;
     if packet.id() != id {
         return Err(misbehaving());
@@ -317,12 +317,12 @@ fn records(bytes: &[u8], id: u16) -> Result<Option<Vec<Record>>, Fault> {
     }
     match packet.rcode() {
         RCODE::NoError => {}
-        RCODE::NameError => return Err(Fault::Unknown),
+        RCODE::NameError => return Err(QueryError::NoSuchHost),
         _ => return Err(misbehaving()),
     }
     let mut found: Vec<Record> = Vec::new();
-    for answer in &packet.answers {
-        match &answer.rdata {
+    for resource in &packet.answers {
+        match &resource.rdata {
             RData::SRV(srv) => found.push(Record {
                 target: srv.target.to_string(),
                 port: srv.port,
@@ -335,7 +335,7 @@ fn records(bytes: &[u8], id: u16) -> Result<Option<Vec<Record>>, Fault> {
     }
     found.sort_by_key(|record| record.priority);
     match found.is_empty() {
-        true => Err(Fault::Unknown),
+        true => Err(QueryError::NoSuchHost),
         false => Ok(Some(found)),
     }
 }
@@ -351,10 +351,10 @@ mod tests {
     /// Maps a name to its SRV records, as (priority, port, target).
     type Zone = fn(&str) -> Vec<(u16, u16, &'static str)>;
 
-    fn answer(question: &[u8], zone: Zone, truncated: bool) -> Vec<u8> {
-        let asked = Packet::parse(question).unwrap();
-        let name = asked.questions[0].qname.clone();
-        let mut reply = Packet::new_reply(asked.id());
+    fn build_response(question: &[u8], zone: Zone, truncated: bool) -> Vec<u8> {
+        let query = Packet::parse(question).unwrap();
+        let name = query.questions[0].qname.clone();
+        let mut reply = Packet::new_reply(query.id());
         let records = zone(&name.to_string());
         if records.is_empty() {
             *reply.rcode_mut() = RCODE::NameError;
@@ -367,7 +367,7 @@ mod tests {
             let srv = SRV { priority: *priority, weight: 0, port: *port, target };
             reply.answers.push(ResourceRecord::new(name.clone(), CLASS::IN, 1, RData::SRV(srv)));
         }
-        reply.questions = asked.questions.clone();
+        reply.questions = query.questions.clone();
         reply.build_bytes_vec_compressed().unwrap()
     }
 
@@ -383,7 +383,7 @@ mod tests {
         thread::spawn(move || {
             let mut buffer = [0; 512];
             while let Ok((length, from)) = datagrams.recv_from(&mut buffer) {
-                let reply = answer(&buffer[..length], zone, truncated);
+                let reply = build_response(&buffer[..length], zone, truncated);
                 if noise {
                     let mut forged = reply.clone();
                     forged[0] ^= 1;
@@ -400,12 +400,12 @@ mod tests {
                 stream.read_exact(&mut length).unwrap();
                 let mut question = vec![0; usize::from(u16::from_be_bytes(length))];
                 stream.read_exact(&mut question).unwrap();
-                let reply = answer(&question, zone, false);
+                let reply = build_response(&question, zone, false);
                 let length = u16::try_from(reply.len()).unwrap().to_be_bytes();
                 stream.write_all(&[&length[..], &reply].concat()).unwrap();
             }
         });
-        Resolver { servers: vec![address], timeout: Duration::from_secs(5), attempts: 1, suffixes: Vec::new(), dots: 1 }
+        Resolver { servers: vec![address], timeout: Duration::from_secs(5), attempts: 1, search_domains: Vec::new(), ndots: 1 }
     }
 
     fn zone(name: &str) -> Vec<(u16, u16, &'static str)> {
@@ -421,24 +421,24 @@ mod tests {
     }
 
     #[test]
-    fn records_come_by_priority() {
+    fn records_are_sorted_by_priority() {
         assert_eq!(server(zone, false, false).srv("_etcd-server._tcp.x.org").unwrap(), expected());
         assert_eq!(server(zone, false, false).srv("_etcd-server._tcp.x.org.").unwrap(), expected());
     }
 
     #[test]
-    fn what_does_not_fit_into_a_datagram_comes_by_stream() {
+    fn truncated_response_falls_back_to_tcp() {
         assert_eq!(server(zone, true, false).srv("_etcd-server._tcp.x.org").unwrap(), expected());
     }
 
     #[test]
-    fn strangers_datagrams_are_passed_over() {
+    fn unrelated_datagrams_are_ignored() {
         assert_eq!(server(zone, false, true).srv("_etcd-server._tcp.x.org").unwrap(), expected());
     }
 
     #[test]
-    fn suffixes_complete_a_name() {
-        let resolver = Resolver { suffixes: vec!["y.org".into(), "org".into()], ..server(zone, false, false) };
+    fn search_domains_are_appended() {
+        let resolver = Resolver { search_domains: vec!["y.org".into(), "org".into()], ..server(zone, false, false) };
         assert_eq!(resolver.srv("_etcd-server._tcp.x").unwrap(), expected());
         assert_eq!(resolver.candidates("a.b"), ["a.b", "a.b.y.org", "a.b.org"]);
         assert_eq!(resolver.candidates("a"), ["a.y.org", "a.org", "a"]);
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_have_gos_words() {
+    fn error_messages_match_go() {
         let resolver = server(zone, false, false);
         let server = resolver.servers[0];
         assert_eq!(
@@ -455,8 +455,8 @@ mod tests {
         );
         let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
         let silent = silent.local_addr().map(|address| (silent, address)).unwrap();
-        let patience = Duration::from_millis(50);
-        let resolver = Resolver { servers: vec![silent.1], timeout: patience, ..resolver };
+        let timeout = Duration::from_millis(50);
+        let resolver = Resolver { servers: vec![silent.1], timeout: timeout, ..resolver };
         assert_eq!(resolver.srv("x.org").unwrap_err(), format!("lookup x.org on {}: i/o timeout", silent.1));
         // After a timeout, the next server is queried.
         let resolver = Resolver { servers: vec![silent.1, server], ..resolver };
@@ -467,21 +467,21 @@ mod tests {
     fn addresses_are_looked_up_in_reverse() {
         let hosts = "127.0.0.1 localhost # here\n10.0.0.1\tm1.x.org m1\n10.0.0.1 other\n::1 localhost\n";
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        assert_eq!(named_by(hosts, ip("10.0.0.1")), ["m1.x.org", "m1", "other"]);
-        assert_eq!(named_by(hosts, ip("10.0.0.2")), Vec::<String>::new());
+        assert_eq!(hosts_file_names(hosts, ip("10.0.0.1")), ["m1.x.org", "m1", "other"]);
+        assert_eq!(hosts_file_names(hosts, ip("10.0.0.2")), Vec::<String>::new());
         assert_eq!(reverse(ip("10.1.2.3")), "3.2.1.10.in-addr.arpa.");
         assert_eq!(reverse(ip("2001:db8::1")), format!("1.{}8.b.d.0.1.0.0.2.ip6.arpa.", "0.".repeat(23)));
     }
 
     #[test]
-    fn resolv_conf_is_read_as_resolvers_read_it() {
+    fn parses_resolv_conf() {
         let text = "# nameserver 9.9.9.9\nnameserver 10.0.0.1\nnameserver nonsense\nnameserver ::1\nsearch a.org b.org\n\
                     options ndots:2 timeout:0 attempts:9 rotate\nnameserver 10.0.0.2\nnameserver 10.0.0.3\n";
         let resolver = Resolver::parse(text);
         let server = |text: &str| text.parse::<SocketAddr>().unwrap();
         assert_eq!(resolver.servers, [server("10.0.0.1:53"), server("[::1]:53"), server("10.0.0.2:53")]);
-        assert_eq!((resolver.timeout, resolver.attempts, resolver.dots), (Duration::from_secs(1), 5, 2));
-        assert_eq!(resolver.suffixes, ["a.org", "b.org"]);
+        assert_eq!((resolver.timeout, resolver.attempts, resolver.ndots), (Duration::from_secs(1), 5, 2));
+        assert_eq!(resolver.search_domains, ["a.org", "b.org"]);
         assert_eq!(Resolver::parse("").servers, [server("127.0.0.1:53")]);
     }
 }

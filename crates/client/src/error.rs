@@ -32,8 +32,8 @@ pub enum Error {
 
 impl Error {
     /// Converts a standard etcd error to the form in which a server would return it.
-    pub fn of(row: &api::Error) -> Error {
-        Error::Rpc { code: Code::from_i32(row.code() as i32), message: row.message().to_owned() }
+    pub fn from_server_error(error: &api::Error) -> Error {
+        Error::Rpc { code: Code::from_i32(error.code() as i32), message: error.message().to_owned() }
     }
 
     /// Returns the gRPC status code, if the error has one.
@@ -54,8 +54,8 @@ impl Error {
     }
 
     /// Returns whether this is the given standard etcd error, by comparing messages.
-    pub fn is(&self, row: &api::Error) -> bool {
-        self.message() == row.message()
+    pub fn is(&self, error: &api::Error) -> bool {
+        self.message() == error.message()
     }
 }
 
@@ -114,13 +114,13 @@ impl std::fmt::Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             // Standard etcd errors are printed bare. All others get grpc-go's `rpc error` prefix.
-            Error::Rpc { message, .. } if api::Error::TABLE.iter().any(|row| row.message() == message) => {
+            Error::Rpc { message, .. } if api::Error::TABLE.iter().any(|error| error.message() == message) => {
                 f.write_str(message)
             }
             Error::Rpc { code, message } => f.write_str(&rpc_text(*code, message)),
             Error::DeadlineExceeded => f.write_str("context deadline exceeded"),
             Error::NoEndpoints => f.write_str("etcdclient: no available endpoints"),
-            Error::Tls(why) => f.write_str(why),
+            Error::Tls(reason) => f.write_str(reason),
             Error::SessionExpired => f.write_str("mutex: session is expired"),
             Error::NotLeader => f.write_str("election: not leader"),
             Error::NoLeader => f.write_str("election: no leader"),

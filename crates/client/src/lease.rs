@@ -16,10 +16,10 @@ const METHOD: Method = Method { path: "/etcdserverpb.Lease/LeaseKeepAlive", repe
 /// Delay before reopening a broken stream (clientv3's `retryConnWait`).
 const RECONNECT_WAIT: Duration = Duration::from_millis(500);
 /// Time allowed for the first keep-alive response, on top of the dial timeout, while the TTL is unknown (clientv3's `firstKeepAliveTimeout`).
-const FIRST_ANSWER_WAIT: Duration = Duration::from_secs(1);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns whether a new stream, possibly to another member, may succeed. This includes `Unknown`, because `not a primary lessor` has no code of its own.
-fn may_pass(client: &Client, e: &Error) -> bool {
+fn is_transient(client: &Client, e: &Error) -> bool {
     client.can_avoid_learner(e)
         || matches!(e.code(), Some(Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled))
 }
@@ -30,10 +30,10 @@ impl Client {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn keep_alive_once(&self, lease: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
-        self.in_time(self.renew_patiently(lease)).await
+        self.until_deadline(self.renew_with_retries(lease)).await
     }
 
-    async fn renew_patiently(&self, lease: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
+    async fn renew_with_retries(&self, lease: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
         loop {
             let request = pb::LeaseKeepAliveRequest { id: lease };
             let outcome = async {
@@ -43,7 +43,7 @@ impl Client {
             match outcome.await {
                 Ok(Some(response)) => return Ok(response),
                 Ok(None) => {}
-                Err(e) if !may_pass(self, &e) => return Err(e),
+                Err(e) if !is_transient(self, &e) => return Err(e),
                 Err(_) => {}
             }
             tokio::time::sleep(RECONNECT_WAIT).await;
@@ -52,15 +52,15 @@ impl Client {
 
     /// Returns a handle that renews the lease for as long as the caller keeps calling `KeepAlive::next`.
     pub fn keep_alive(&self, lease: i64) -> KeepAlive {
-        let patience = self.dial_timeout() + FIRST_ANSWER_WAIT;
-        let logins = self.speaker.logins();
-        KeepAlive { client: self.clone(), lease, open: None, next: None, patience, lives_until: None, logins }
+        let timeout = self.dial_timeout() + FIRST_RESPONSE_TIMEOUT;
+        let logins = self.token_source.logins();
+        KeepAlive { client: self.clone(), lease, stream: None, next_renewal: None, timeout, valid_until: None, logins }
     }
 
     /// Like `keep_alive`, for a lease known to be valid until `valid_until`, which is one TTL after the grant request was sent.
-    pub fn keep_alive_from(&self, lease: i64, lives_until: Instant) -> KeepAlive {
-        let patience = lives_until.saturating_duration_since(Instant::now()) / 3;
-        KeepAlive { patience, lives_until: Some(lives_until), ..self.keep_alive(lease) }
+    pub fn keep_alive_from(&self, lease: i64, valid_until: Instant) -> KeepAlive {
+        let timeout = valid_until.saturating_duration_since(Instant::now()) / 3;
+        KeepAlive { timeout, valid_until: Some(valid_until), ..self.keep_alive(lease) }
     }
 }
 
@@ -69,13 +69,13 @@ impl Client {
 pub struct KeepAlive {
     client: Client,
     lease: i64,
-    open: Option<(mpsc::Sender<pb::LeaseKeepAliveRequest>, Stream<pb::LeaseKeepAliveResponse>)>,
+    stream: Option<(mpsc::Sender<pb::LeaseKeepAliveRequest>, Stream<pb::LeaseKeepAliveResponse>)>,
     /// When the next renewal is due.
-    next: Option<Instant>,
+    next_renewal: Option<Instant>,
     /// Time to wait for a response before trying a new stream, possibly to another member.
-    patience: Duration,
+    timeout: Duration,
     /// Earliest time at which the lease can expire.
-    lives_until: Option<Instant>,
+    valid_until: Option<Instant>,
     /// The client's login count when the stream was opened.
     logins: u64,
 }
@@ -86,25 +86,25 @@ impl KeepAlive {
     /// # Errors
     /// The first renewal fails on any non-transient server error. Later renewals fail only if the password is rejected or the client's deadline expires.
     pub async fn next(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
-        if let Some(at) = self.next {
+        if let Some(at) = self.next_renewal {
             tokio::time::sleep_until(at).await;
         }
         loop {
             let sent = Instant::now();
-            if self.lives_until.is_some_and(|until| until <= sent) {
+            if self.valid_until.is_some_and(|until| until <= sent) {
                 return Ok(None);
             }
-            match within(Some(self.before_the_end(sent + self.patience)), self.renew()).await {
+            match within(Some(self.clamp_to_expiry(sent + self.timeout)), self.renew()).await {
                 Some(Ok(Some(response))) if response.ttl <= 0 => return Ok(None),
                 Some(Ok(Some(response))) => {
                     let ttl = Duration::from_secs(response.ttl.unsigned_abs());
-                    self.patience = ttl / 3;
-                    self.next = Some(Instant::now() + ttl / 3);
-                    self.lives_until = Some(sent + ttl);
+                    self.timeout = ttl / 3;
+                    self.next_renewal = Some(Instant::now() + ttl / 3);
+                    self.valid_until = Some(sent + ttl);
                     return Ok(Some(response));
                 }
                 // As in clientv3, keep retrying while the lease is valid, because another member may renew it. This one may be a learner.
-                Some(Err(e)) if !may_pass(&self.client, &e) && (self.lives_until.is_none() || self.is_final(&e)) => {
+                Some(Err(e)) if !is_transient(&self.client, &e) && (self.valid_until.is_none() || self.is_final(&e)) => {
                     return Err(e);
                 }
                 // The member is unreachable or the stream ended. Retry after a delay.
@@ -112,36 +112,36 @@ impl KeepAlive {
                 // The attempt timed out, so retry without further delay.
                 None => continue,
             }
-            tokio::time::sleep_until(self.before_the_end(Instant::now() + RECONNECT_WAIT)).await;
+            tokio::time::sleep_until(self.clamp_to_expiry(Instant::now() + RECONNECT_WAIT)).await;
         }
     }
 
     /// Returns whether a retry on any member would fail in the same way.
     fn is_final(&self, e: &Error) -> bool {
-        self.client.is_over() || e.is(&api::Error::AuthFailed)
+        self.client.is_past_deadline() || e.is(&api::Error::AuthFailed)
     }
 
-    fn before_the_end(&self, at: Instant) -> Instant {
-        self.lives_until.map_or(at, |until| until.min(at))
+    fn clamp_to_expiry(&self, at: Instant) -> Instant {
+        self.valid_until.map_or(at, |until| until.min(at))
     }
 
     /// Returns the earliest time at which the lease can expire, or `None` if its TTL is not known yet.
-    pub fn lives_until(&self) -> Option<Instant> {
-        self.lives_until
+    pub fn valid_until(&self) -> Option<Instant> {
+        self.valid_until
     }
 
     /// Renews the lease, or refreshes the token if the server rejected it. Returns `None` if a new stream is needed.
     async fn renew(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
-        match self.ask().await {
-            Err(e) if self.client.speaker.may_mend(&e) => self.client.log_in_after(self.logins).await.map(|()| None),
+        match self.send_renewal().await {
+            Err(e) if self.client.token_source.should_refresh(&e) => self.client.refresh_token(self.logins).await.map(|()| None),
             outcome => outcome,
         }
     }
 
-    async fn ask(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
+    async fn send_renewal(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
         let request = pb::LeaseKeepAliveRequest { id: self.lease };
         // Take the stream and put it back only after the response, so that a late response is never attributed to the next renewal.
-        let (sender, mut stream) = match self.open.take() {
+        let (sender, mut stream) = match self.stream.take() {
             Some((sender, stream)) => match sender.send(request).await {
                 Ok(()) => (sender, stream),
                 Err(_) => return Ok(None),
@@ -150,13 +150,13 @@ impl KeepAlive {
                 let (sender, receiver) = mpsc::channel(1);
                 // Cannot fail, because the channel is empty.
                 let _ = sender.try_send(request);
-                self.logins = self.client.speaker.logins();
+                self.logins = self.client.token_source.logins();
                 (sender, self.client.stream(METHOD, ReceiverStream::new(receiver)).await?)
             }
         };
         let response = stream.next().await?;
         if response.is_some() {
-            self.open = Some((sender, stream));
+            self.stream = Some((sender, stream));
         }
         Ok(response)
     }

@@ -52,19 +52,19 @@ macro_rules! methods_with_keys {
 
 methods_with_keys! {
     /// Reads keys.
-    pub range(RangeRequest) -> RangeResponse = "KV/Range", true, Namespace::range, Namespace::ranged;
+    pub range(RangeRequest) -> RangeResponse = "KV/Range", true, Namespace::prefix_range, Namespace::unprefix_range;
     /// Writes a key.
-    pub put(PutRequest) -> PutResponse = "KV/Put", false, Namespace::put, Namespace::put_done;
+    pub put(PutRequest) -> PutResponse = "KV/Put", false, Namespace::prefix_put, Namespace::unprefix_put;
     /// Deletes keys.
     pub delete_range(DeleteRangeRequest) -> DeleteRangeResponse = "KV/DeleteRange", false,
-        Namespace::delete_range, Namespace::deleted;
+        Namespace::prefix_delete_range, Namespace::unprefix_delete_range;
     /// Atomically evaluates the comparisons, then executes the success or the failure operations.
-    pub txn(TxnRequest) -> TxnResponse = "KV/Txn", false, Namespace::txn, Namespace::txn_done;
+    pub txn(TxnRequest) -> TxnResponse = "KV/Txn", false, Namespace::prefix_txn, Namespace::unprefix_txn;
     /// Executes an idempotent transaction, which may be resent after a failure.
-    pub(crate) repeatable_txn(TxnRequest) -> TxnResponse = "KV/Txn", true, Namespace::txn, Namespace::txn_done;
+    pub(crate) repeatable_txn(TxnRequest) -> TxnResponse = "KV/Txn", true, Namespace::prefix_txn, Namespace::unprefix_txn;
     /// Returns a lease's remaining TTL and attached keys. A namespaced client sees only the keys in its namespace.
     pub lease_time_to_live(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse = "Lease/LeaseTimeToLive", true,
-        |_, _| Ok(()), Namespace::attached;
+        |_, _| Ok(()), Namespace::unprefix_lease_keys;
 }
 
 methods! {
@@ -148,10 +148,10 @@ impl Client {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn range_stream(&self, mut request: pb::RangeRequest) -> Result<Stream<pb::RangeStreamResponse>, Error> {
-        self.namespace.as_ref().map_or(Ok(()), |namespace| namespace.range(&mut request))?;
+        self.namespace.as_ref().map_or(Ok(()), |namespace| namespace.prefix_range(&mut request))?;
         let method = Method { path: "/etcdserverpb.KV/RangeStream", repeatable: true };
-        let pieces = self.server_stream(method, request).await?;
-        Ok(pieces.leaving(&self.namespace, Namespace::streamed))
+        let chunks = self.server_stream(method, request).await?;
+        Ok(chunks.with_namespace(&self.namespace, Namespace::unprefix_range_stream))
     }
 
     /// Streams a snapshot of the member's database in chunks, followed by its SHA-256 checksum.

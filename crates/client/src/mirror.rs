@@ -48,7 +48,7 @@ pub struct Mirror {
 enum Page {
     /// Start key and key limit of the next page.
     Next(Bytes, i64),
-    Over,
+    Done,
 }
 
 impl Client {
@@ -61,7 +61,7 @@ impl Client {
 
     /// Mirrors only the changes under `prefix` after `revision`, without the initial copy.
     pub fn mirror_from(&self, prefix: impl Into<Bytes>, revision: i64) -> Mirror {
-        Mirror { client: self.clone(), prefix: prefix.into(), revision, page: Page::Over }
+        Mirror { client: self.clone(), prefix: prefix.into(), revision, page: Page::Done }
     }
 }
 
@@ -98,9 +98,9 @@ impl Mirror {
         self.page = match page.kvs.last().filter(|_| page.more) {
             Some(last) => {
                 let bytes = i64::try_from(page.encoded_len()).unwrap_or(i64::MAX).max(1);
-                Page::Next([&last.key[..], &[0]].concat().into(), fitting(page.kvs.len() as i64, bytes))
+                Page::Next([&last.key[..], &[0]].concat().into(), next_page_limit(page.kvs.len() as i64, bytes))
             }
-            None => Page::Over,
+            None => Page::Done,
         };
         Ok(Some(page))
     }
@@ -118,7 +118,7 @@ impl Mirror {
 }
 
 /// Returns the key limit for the next page, given the key count and size of the previous page.
-fn fitting(keys: i64, bytes: i64) -> i64 {
+fn next_page_limit(keys: i64, bytes: i64) -> i64 {
     (keys.saturating_mul(PAGE_BYTES) / bytes).clamp(1, PAGE_KEYS_MAX)
 }
 
@@ -128,13 +128,13 @@ mod tests {
 
     #[test]
     fn pages_of_large_values_have_fewer_keys() {
-        assert_eq!(fitting(100, 100 * 20), PAGE_KEYS_MAX);
-        assert_eq!(fitting(100, 100 << 20), 4);
-        assert_eq!(fitting(1, i64::MAX), 1);
+        assert_eq!(next_page_limit(100, 100 * 20), PAGE_KEYS_MAX);
+        assert_eq!(next_page_limit(100, 100 << 20), 4);
+        assert_eq!(next_page_limit(1, i64::MAX), 1);
     }
 
     #[test]
-    fn an_empty_prefix_is_everything() {
+    fn empty_prefix_covers_all_keys() {
         let end = |prefix: &'static str| range_of(&prefix.into());
         assert_eq!(end(""), ("\0".into(), "\0".into()));
         assert_eq!(end("a"), ("a".into(), "b".into()));

@@ -10,7 +10,7 @@ use pb::request_op::Request;
 use pb::response_op::Response;
 
 /// The `range_end` that selects all keys from the start key onward.
-const TO_THE_END: &[u8] = b"\0";
+const UNBOUNDED_END: &[u8] = b"\0";
 
 /// A key prefix that is added to requests and stripped from responses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,25 +29,25 @@ impl Namespace {
         &self.prefix
     }
 
-    pub(crate) fn below(&self, key: &[u8]) -> Bytes {
+    pub(crate) fn prefix_key(&self, key: &[u8]) -> Bytes {
         [&self.prefix[..], key].concat().into()
     }
 
     /// Adds the prefix to a key range. An unbounded range is limited to the end of the namespace.
-    pub fn interval(&self, key: &[u8], end: &[u8]) -> (Bytes, Bytes) {
+    pub fn prefix_interval(&self, key: &[u8], end: &[u8]) -> (Bytes, Bytes) {
         let end = match end {
             [] => Bytes::new(),
-            TO_THE_END => api::recipes::prefix_end(&self.prefix),
-            end => self.below(end),
+            UNBOUNDED_END => api::recipes::prefix_end(&self.prefix),
+            end => self.prefix_key(end),
         };
-        (self.below(key), end)
+        (self.prefix_key(key), end)
     }
 
-    fn enter(&self, key: &mut Bytes, end: &mut Bytes) -> Result<(), Error> {
+    fn prefix_in_place(&self, key: &mut Bytes, end: &mut Bytes) -> Result<(), Error> {
         if key.is_empty() {
-            return Err(Error::of(&api::Error::EmptyKey));
+            return Err(Error::from_server_error(&api::Error::EmptyKey));
         }
-        (*key, *end) = self.interval(key, end);
+        (*key, *end) = self.prefix_interval(key, end);
         Ok(())
     }
 
@@ -55,40 +55,40 @@ impl Namespace {
     ///
     /// # Errors
     /// Fails if the key is empty.
-    pub fn range(&self, request: &mut pb::RangeRequest) -> Result<(), Error> {
-        self.enter(&mut request.key, &mut request.range_end)
+    pub fn prefix_range(&self, request: &mut pb::RangeRequest) -> Result<(), Error> {
+        self.prefix_in_place(&mut request.key, &mut request.range_end)
     }
 
     /// Adds the prefix to a put request.
     ///
     /// # Errors
     /// Fails if the key is empty.
-    pub fn put(&self, request: &mut pb::PutRequest) -> Result<(), Error> {
-        self.enter(&mut request.key, &mut Bytes::new())
+    pub fn prefix_put(&self, request: &mut pb::PutRequest) -> Result<(), Error> {
+        self.prefix_in_place(&mut request.key, &mut Bytes::new())
     }
 
     /// Adds the prefix to a delete request.
     ///
     /// # Errors
     /// Fails if the key is empty.
-    pub fn delete_range(&self, request: &mut pb::DeleteRangeRequest) -> Result<(), Error> {
-        self.enter(&mut request.key, &mut request.range_end)
+    pub fn prefix_delete_range(&self, request: &mut pb::DeleteRangeRequest) -> Result<(), Error> {
+        self.prefix_in_place(&mut request.key, &mut request.range_end)
     }
 
     /// Adds the prefix to all comparisons and operations of a transaction.
     ///
     /// # Errors
     /// Fails if any key is empty.
-    pub fn txn(&self, request: &mut pb::TxnRequest) -> Result<(), Error> {
+    pub fn prefix_txn(&self, request: &mut pb::TxnRequest) -> Result<(), Error> {
         for compare in &mut request.compare {
-            self.enter(&mut compare.key, &mut compare.range_end)?;
+            self.prefix_in_place(&mut compare.key, &mut compare.range_end)?;
         }
         for operation in request.success.iter_mut().chain(&mut request.failure) {
             match &mut operation.request {
-                Some(Request::RequestRange(range)) => self.range(range)?,
-                Some(Request::RequestPut(put)) => self.put(put)?,
-                Some(Request::RequestDeleteRange(delete)) => self.delete_range(delete)?,
-                Some(Request::RequestTxn(txn)) => self.txn(txn)?,
+                Some(Request::RequestRange(range)) => self.prefix_range(range)?,
+                Some(Request::RequestPut(put)) => self.prefix_put(put)?,
+                Some(Request::RequestDeleteRange(delete)) => self.prefix_delete_range(delete)?,
+                Some(Request::RequestTxn(txn)) => self.prefix_txn(txn)?,
                 // The server rejects an empty operation.
                 None => {}
             }
@@ -97,64 +97,64 @@ impl Namespace {
     }
 
     /// Adds the prefix to a watch request. The range `["", "\0")` covers the whole namespace.
-    pub fn watch(&self, request: &mut pb::WatchCreateRequest) {
-        (request.key, request.range_end) = self.interval(&request.key, &request.range_end);
+    pub fn prefix_watch(&self, request: &mut pb::WatchCreateRequest) {
+        (request.key, request.range_end) = self.prefix_interval(&request.key, &request.range_end);
     }
 
     /// Strips the prefix from a key.
-    pub fn leave(&self, kv: &mut KeyValue) {
+    pub fn unprefix(&self, kv: &mut KeyValue) {
         if kv.key.starts_with(&self.prefix) {
             kv.key = kv.key.slice(self.prefix.len()..);
         }
     }
 
-    fn leave_all<'a>(&self, kvs: impl IntoIterator<Item = &'a mut KeyValue>) {
-        kvs.into_iter().for_each(|kv| self.leave(kv));
+    fn unprefix_all<'a>(&self, kvs: impl IntoIterator<Item = &'a mut KeyValue>) {
+        kvs.into_iter().for_each(|kv| self.unprefix(kv));
     }
 
     /// Strips the prefix from the keys of a range response.
-    pub fn ranged(&self, response: &mut pb::RangeResponse) {
-        self.leave_all(&mut response.kvs);
+    pub fn unprefix_range(&self, response: &mut pb::RangeResponse) {
+        self.unprefix_all(&mut response.kvs);
     }
 
     /// Strips the prefix from the keys in one chunk of a streamed range.
-    pub fn streamed(&self, response: &mut pb::RangeStreamResponse) {
-        response.range_response.iter_mut().for_each(|piece| self.ranged(piece));
+    pub fn unprefix_range_stream(&self, response: &mut pb::RangeStreamResponse) {
+        response.range_response.iter_mut().for_each(|chunk| self.unprefix_range(chunk));
     }
 
     /// Strips the prefix from the previous key-value pair of a put response.
-    pub fn put_done(&self, response: &mut pb::PutResponse) {
-        self.leave_all(&mut response.prev_kv);
+    pub fn unprefix_put(&self, response: &mut pb::PutResponse) {
+        self.unprefix_all(&mut response.prev_kv);
     }
 
     /// Strips the prefix from the deleted keys of a delete response.
-    pub fn deleted(&self, response: &mut pb::DeleteRangeResponse) {
-        self.leave_all(&mut response.prev_kvs);
+    pub fn unprefix_delete_range(&self, response: &mut pb::DeleteRangeResponse) {
+        self.unprefix_all(&mut response.prev_kvs);
     }
 
     /// Strips the prefix from all responses of a transaction.
-    pub fn txn_done(&self, response: &mut pb::TxnResponse) {
-        for done in &mut response.responses {
-            match &mut done.response {
-                Some(Response::ResponseRange(range)) => self.ranged(range),
-                Some(Response::ResponsePut(put)) => self.put_done(put),
-                Some(Response::ResponseDeleteRange(delete)) => self.deleted(delete),
-                Some(Response::ResponseTxn(txn)) => self.txn_done(txn),
+    pub fn unprefix_txn(&self, response: &mut pb::TxnResponse) {
+        for op in &mut response.responses {
+            match &mut op.response {
+                Some(Response::ResponseRange(range)) => self.unprefix_range(range),
+                Some(Response::ResponsePut(put)) => self.unprefix_put(put),
+                Some(Response::ResponseDeleteRange(delete)) => self.unprefix_delete_range(delete),
+                Some(Response::ResponseTxn(txn)) => self.unprefix_txn(txn),
                 None => {}
             }
         }
     }
 
     /// Strips the prefix from the keys of watch events.
-    pub fn watched(&self, response: &mut pb::WatchResponse) {
+    pub fn unprefix_watch(&self, response: &mut pb::WatchResponse) {
         for event in &mut response.events {
-            self.leave_all(&mut event.kv);
-            self.leave_all(&mut event.prev_kv);
+            self.unprefix_all(&mut event.kv);
+            self.unprefix_all(&mut event.prev_kv);
         }
     }
 
     /// Drops a lease's attached keys that are outside the namespace, and strips the prefix from the rest.
-    pub fn attached(&self, response: &mut pb::LeaseTimeToLiveResponse) {
+    pub fn unprefix_lease_keys(&self, response: &mut pb::LeaseTimeToLiveResponse) {
         response.keys.retain(|key| key.starts_with(&self.prefix));
         for key in &mut response.keys {
             *key = key.slice(self.prefix.len()..);
@@ -169,7 +169,7 @@ mod tests {
     /// The expected ranges match clientv3's `namespace/util_test.go`.
     #[test]
     fn ranges_stay_in_their_namespace() {
-        let interval = |prefix: &'static [u8], key: &[u8], end: &[u8]| Namespace::new(prefix).interval(key, end);
+        let interval = |prefix: &'static [u8], key: &[u8], end: &[u8]| Namespace::new(prefix).prefix_interval(key, end);
         for (prefix, key, end, expected) in [
             (&b"pfx/"[..], &b"a"[..], &b""[..], (&b"pfx/a"[..], &b""[..])),
             (b"pfx/", b"abc", b"def", (b"pfx/abc", b"pfx/def")),
@@ -183,8 +183,8 @@ mod tests {
     }
 
     #[test]
-    fn nothing_in_a_transaction_is_left_out() {
-        let space = Namespace::new("p/");
+    fn all_txn_keys_are_prefixed() {
+        let namespace = Namespace::new("p/");
         let put = pb::PutRequest { key: "a".into(), ..Default::default() };
         let get = pb::RangeRequest { key: "b".into(), range_end: "\0".into(), ..Default::default() };
         let operation = |request| pb::RequestOp { request: Some(request) };
@@ -194,25 +194,25 @@ mod tests {
             success: vec![operation(Request::RequestPut(put)), operation(Request::RequestTxn(inner))],
             failure: Vec::new(),
         };
-        space.txn(&mut txn).unwrap();
+        namespace.prefix_txn(&mut txn).unwrap();
         assert_eq!(txn.compare[0].key, "p/c");
-        let shown = format!("{txn:?}");
-        assert!(shown.contains("p/a") && shown.contains("p/b") && shown.contains("p0"), "{shown}");
+        let debug = format!("{txn:?}");
+        assert!(debug.contains("p/a") && debug.contains("p/b") && debug.contains("p0"), "{debug}");
         let empty = operation(Request::RequestPut(pb::PutRequest::default()));
-        let mut refused = pb::TxnRequest { success: vec![empty], ..Default::default() };
-        assert!(space.txn(&mut refused).unwrap_err().is(&api::Error::EmptyKey));
+        let mut invalid = pb::TxnRequest { success: vec![empty], ..Default::default() };
+        assert!(namespace.prefix_txn(&mut invalid).unwrap_err().is(&api::Error::EmptyKey));
     }
 
     #[test]
-    fn answers_lose_the_prefix() {
-        let space = Namespace::new("p/");
+    fn prefix_is_stripped_from_responses() {
+        let namespace = Namespace::new("p/");
         let kv = |key: &'static str| KeyValue { key: key.into(), ..Default::default() };
         let mut response = pb::RangeResponse { kvs: vec![kv("p/a"), kv("p/")], ..Default::default() };
-        space.ranged(&mut response);
+        namespace.unprefix_range(&mut response);
         assert_eq!(response.kvs.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>(), [&b"a"[..], b""]);
         let keys = ["p/a", "q/b", "p"].map(Bytes::from).to_vec();
         let mut attached = pb::LeaseTimeToLiveResponse { keys, ..Default::default() };
-        space.attached(&mut attached);
+        namespace.unprefix_lease_keys(&mut attached);
         assert_eq!(attached.keys, ["a"]);
     }
 }

@@ -224,15 +224,15 @@ impl Naming {
     }
 
     fn too_many(&self) -> Error {
-        let below = String::from_utf8_lossy(&self.prefix);
+        let prefix = String::from_utf8_lossy(&self.prefix);
         let message =
-            format!("endpoints: more than {ENDPOINTS_MAX} keys under {below}; check that the target holds only endpoints");
+            format!("endpoints: more than {ENDPOINTS_MAX} keys under {prefix}; check that the target holds only endpoints");
         Error::Rpc { code: Code::ResourceExhausted, message }
     }
 
     /// Returns a stream of all current endpoints, followed by every change. No request is sent before the first [`Updates::next`].
     pub fn watch(&self) -> Updates {
-        Updates { naming: self.clone(), known: Known::default(), watch: None, begun: false }
+        Updates { naming: self.clone(), known: KnownEndpoints::default(), watch: None, initialized: false }
     }
 }
 
@@ -245,11 +245,11 @@ fn invalid(message: String) -> Error {
 #[derive(Debug)]
 pub struct Updates {
     naming: Naming,
-    known: Known,
+    known: KnownEndpoints,
     /// The active watch, or `None` if all endpoints must be read first.
     watch: Option<Watch>,
     /// Whether the initial list has been returned.
-    begun: bool,
+    initialized: bool,
 }
 
 impl Updates {
@@ -261,12 +261,12 @@ impl Updates {
     /// Fails if the server returns an error or there are more than [`ENDPOINTS_MAX`] endpoints. The next call resumes from the last returned state.
     pub async fn next(&mut self) -> Result<Vec<Update>, Error> {
         loop {
-            let first = !self.begun;
+            let first = !self.initialized;
             let updates = match &mut self.watch {
                 None => self.read_all().await?,
                 Some(watch) => {
                     let response = watch.next().await;
-                    self.take(response)?
+                    self.handle_response(response)?
                 }
             };
             if first || !updates.is_empty() {
@@ -276,15 +276,15 @@ impl Updates {
     }
 
     /// Converts a watch response to updates. Drops the watch if it cannot continue, so that the next call reads all endpoints again.
-    fn take(&mut self, response: Result<Option<pb::WatchResponse>, Error>) -> Result<Vec<Update>, Error> {
+    fn handle_response(&mut self, response: Result<Option<pb::WatchResponse>, Error>) -> Result<Vec<Update>, Error> {
         let watch = self.watch.take();
         match response? {
             Some(response) if response.canceled && response.compact_revision == 0 => {
                 Err(Error::WatchCanceled(response.cancel_reason))
             }
             Some(response) if !response.canceled => {
-                let (updates, whole) = self.known.apply(&self.naming, &response.events);
-                self.watch = watch.filter(|_| whole);
+                let (updates, is_complete) = self.known.apply(&self.naming, &response.events);
+                self.watch = watch.filter(|_| is_complete);
                 Ok(updates)
             }
             // The history was compacted. The next full read finds the missed changes.
@@ -294,7 +294,7 @@ impl Updates {
 
     /// Reads all endpoints and starts a watch. Only the first read is serializable, because a lagging member could undo updates that were already reported.
     async fn read_all(&mut self) -> Result<Vec<Update>, Error> {
-        let (found, revision) = self.naming.read(!self.begun).await?;
+        let (found, revision) = self.naming.read(!self.initialized).await?;
         let request = pb::WatchCreateRequest {
             key: self.naming.prefix.clone(),
             range_end: prefix_end(&self.naming.prefix),
@@ -304,16 +304,16 @@ impl Updates {
             ..Default::default()
         };
         self.watch = Some(self.naming.client.watch(request));
-        self.begun = true;
+        self.initialized = true;
         Ok(self.known.replace(found))
     }
 }
 
 /// The endpoints reported to the caller so far.
 #[derive(Debug, Default)]
-struct Known(BTreeMap<Bytes, Endpoint>);
+struct KnownEndpoints(BTreeMap<Bytes, Endpoint>);
 
-impl Known {
+impl KnownEndpoints {
     /// Replaces the set with `found` and returns the differences as updates.
     fn replace(&mut self, found: BTreeMap<Bytes, Endpoint>) -> Vec<Update> {
         let old = std::mem::replace(&mut self.0, found);
@@ -371,7 +371,7 @@ mod tests {
 
     /// The expected values were written by Go's endpoint manager (client/v3 v3.7.1).
     #[test]
-    fn values_are_those_of_go() {
+    fn encoding_matches_go() {
         let all = json!({"b": ["<&>", 1, null], "a": {"x": true}});
         for (addr, metadata, value) in [
             ("127.0.0.1:1", Value::Null, r#"{"Op":0,"Addr":"127.0.0.1:1","Metadata":null}"#),
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_read_as_go_reads_them() {
+    fn parsing_matches_go() {
         for value in
             [r#"{"Addr":"a"}"#, r#"{"addr":"a","op":1,"more":[]}"#, r#" {"ADDR":"a","Op":null,"metadata":null} "#]
         {
@@ -407,10 +407,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_told_leads_to_what_is_there() {
+    async fn updates_converge_to_current_endpoints() {
         let naming = naming().await;
         let value = |addr: &str| Endpoint::new(addr).encode();
-        let mut known = Known::default();
+        let mut known = KnownEndpoints::default();
         let all = |all: &[(&'static str, &str)]| {
             all.iter().map(|(name, addr)| (Bytes::from(*name), Endpoint::new(*addr))).collect::<BTreeMap<_, _>>()
         };
@@ -425,22 +425,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn more_than_the_limit_are_not_followed() {
+    async fn apply_stops_at_endpoint_limit() {
         let naming = naming().await;
         let many = (0..ENDPOINTS_MAX).map(|n| (Bytes::from(n.to_string()), Endpoint::new("x")));
-        let mut known = Known(many.collect());
+        let mut known = KnownEndpoints(many.collect());
         let value = || Endpoint::new("y").encode();
-        let (updates, whole) = known.apply(&naming, &[put("svc/0", value()), put("svc/new", value())]);
-        assert_eq!((updates, whole), (vec![add("0", "y")], false));
+        let (updates, is_complete) = known.apply(&naming, &[put("svc/0", value()), put("svc/new", value())]);
+        assert_eq!((updates, is_complete), (vec![add("0", "y")], false));
         assert_eq!(known.0.len(), ENDPOINTS_MAX);
     }
 
     #[tokio::test]
-    async fn what_can_not_be_meant_is_refused() {
+    async fn invalid_arguments_are_rejected() {
         let client = Client::connect(crate::Config::default()).await.unwrap();
         assert_eq!(Naming::new(&client, "").unwrap_err().code(), Some(Code::InvalidArgument));
         let large = Endpoint::new("a".repeat(VALUE_BYTES_MAX));
-        let refused = naming().await.add("a", &large, 0).await.unwrap_err();
-        assert!(refused.message().starts_with("endpoints: endpoint b\"a\" takes"), "{refused}");
+        let error = naming().await.add("a", &large, 0).await.unwrap_err();
+        assert!(error.message().starts_with("endpoints: endpoint b\"a\" takes"), "{error}");
     }
 }

@@ -14,22 +14,22 @@ const ROUNDS_MAX: usize = 5;
 #[derive(Clone, Debug)]
 pub struct Ordered {
     client: Client,
-    seen: Seen,
+    seen: MaxRevision,
 }
 
 /// The highest revision seen in any response.
 #[derive(Clone, Debug, Default)]
-struct Seen(Arc<AtomicI64>);
+struct MaxRevision(Arc<AtomicI64>);
 
-impl Seen {
+impl MaxRevision {
     /// Records a response's revision and returns whether it is at least `before`, the highest revision seen when the request was sent.
-    fn admits(&self, before: i64, header: Option<&pb::ResponseHeader>) -> bool {
+    fn observe(&self, before: i64, header: Option<&pb::ResponseHeader>) -> bool {
         let revision = header.map_or(0, |header| header.revision);
         self.0.fetch_max(revision, Ordering::AcqRel);
         revision >= before
     }
 
-    fn now(&self) -> i64 {
+    fn get(&self) -> i64 {
         self.0.load(Ordering::Acquire)
     }
 }
@@ -37,13 +37,13 @@ impl Seen {
 impl Client {
     /// Returns a client whose reads never go back to an older revision.
     pub fn ordered(&self) -> Ordered {
-        Ordered { client: self.clone(), seen: Seen::default() }
+        Ordered { client: self.clone(), seen: MaxRevision::default() }
     }
 }
 
 impl Ordered {
     /// Returns a handle that shares the highest revision seen but uses another client of the same cluster, for example one with a different token.
-    pub fn with(&self, client: Client) -> Ordered {
+    pub fn with_client(&self, client: Client) -> Ordered {
         Ordered { client, seen: self.seen.clone() }
     }
 
@@ -52,10 +52,10 @@ impl Ordered {
     /// # Errors
     /// Fails if the server returns an error, the deadline expires, or no member has reached that revision.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        let before = self.seen.now();
+        let before = self.seen.get();
         for _ in 0..self.attempts() {
             let response = self.client.range(request.clone()).await?;
-            if self.seen.admits(before, response.header.as_ref()) {
+            if self.seen.observe(before, response.header.as_ref()) {
                 return Ok(response);
             }
         }
@@ -67,10 +67,10 @@ impl Ordered {
     /// # Errors
     /// Fails if the server returns an error, the deadline expires, or no member has reached the highest revision seen.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        let before = self.seen.now();
+        let before = self.seen.get();
         for _ in 0..self.attempts() {
             let response = self.client.txn(request.clone()).await?;
-            if self.seen.admits(before, response.header.as_ref()) || writes(&request) {
+            if self.seen.observe(before, response.header.as_ref()) || has_writes(&request) {
                 return Ok(response);
             }
         }
@@ -83,10 +83,10 @@ impl Ordered {
 }
 
 /// Returns whether either branch of a transaction contains a write.
-fn writes(request: &pb::TxnRequest) -> bool {
+fn has_writes(request: &pb::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|operation| match &operation.request {
         Some(Request::RequestRange(_)) | None => false,
-        Some(Request::RequestTxn(txn)) => writes(txn),
+        Some(Request::RequestTxn(txn)) => has_writes(txn),
         Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) => true,
     })
 }
@@ -96,12 +96,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_older_than_what_was_seen_before_is_not_taken() {
-        let seen = Seen::default();
+    fn stale_revisions_are_rejected() {
+        let seen = MaxRevision::default();
         let header = |revision| pb::ResponseHeader { revision, ..Default::default() };
-        let take = |revision| seen.admits(seen.now(), Some(&header(revision)));
+        let take = |revision| seen.observe(seen.get(), Some(&header(revision)));
         assert_eq!([5, 5, 4, 7, 6, 7].map(take), [true, true, false, true, false, true]);
         // A request sent before the newer response arrived may return an older revision.
-        assert!(seen.admits(3, Some(&header(4))));
+        assert!(seen.observe(3, Some(&header(4))));
     }
 }

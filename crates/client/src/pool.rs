@@ -10,7 +10,7 @@
 
 use crate::cause::Cause;
 use crate::config::{Address, Config};
-use crate::dial::{Link, Undialled, attempt_timeout, dial};
+use crate::dial::{Connection, DialError, attempt_timeout, dial};
 use parking_lot::Mutex;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -40,9 +40,9 @@ pub struct Pool {
 struct Setup {
     config: Config,
     /// The TLS client (`None` for plaintext), or the error from loading the TLS configuration.
-    secure: Result<Option<tls::Client>, String>,
+    tls_client: Result<Option<tls::Client>, String>,
     /// Notified whenever a connection attempt finishes.
-    news: Notify,
+    dial_finished: Notify,
 }
 
 type Slots = Arc<[Arc<Slot>]>;
@@ -68,11 +68,11 @@ struct State {
 #[derive(Debug)]
 enum Phase {
     Idle,
-    Dialling {
+    Dialing {
         since: Instant,
         task: JoinHandle<()>,
     },
-    Up(Arc<Link>),
+    Up(Arc<Connection>),
     /// The last attempt failed. The endpoint is not dialed again before `until`.
     Down {
         until: Instant,
@@ -80,26 +80,26 @@ enum Phase {
 }
 
 /// Whether an endpoint can serve a call now.
-enum Look {
-    Take(Arc<Link>),
+enum Readiness {
+    Ready(Arc<Connection>),
     /// A dial is in progress. Other endpoints are not tried before the given time.
-    Expect(Instant),
+    Connecting(Instant),
     /// The endpoint is backing off and may be dialed again at the given time.
-    Rest(Instant),
+    BackingOff(Instant),
 }
 
 impl Pool {
     pub fn new(config: &Config) -> Pool {
         let slots = RwLock::new(config.endpoints.iter().map(|endpoint| Slot::new(endpoint)).collect());
-        let setup = Setup { config: config.clone(), secure: config.secure(), news: Notify::new() };
+        let setup = Setup { config: config.clone(), tls_client: config.tls_client(), dial_finished: Notify::new() };
         // Start at a random endpoint, as grpc-go's round robin does. Otherwise every etcdctl command would use the first.
         let first = getrandom::u32().unwrap_or(0) as u16;
         Pool { slots, next: AtomicUsize::new(first.into()), setup: Arc::new(setup) }
     }
 
     /// Returns the error from loading the TLS configuration, if there was one.
-    pub fn secured(&self) -> Result<(), &String> {
-        self.setup.secure.as_ref().map(drop)
+    pub fn check_tls(&self) -> Result<(), &String> {
+        self.setup.tls_client.as_ref().map(drop)
     }
 
     pub fn config(&self) -> &Config {
@@ -134,46 +134,46 @@ impl Pool {
     }
 
     /// Waits for a connection to the next available endpoint. At the deadline, returns the latest dial error, even if another attempt is in progress.
-    pub async fn ready(&self, deadline: Option<Instant>) -> Result<Arc<Link>, String> {
+    pub async fn ready(&self, deadline: Option<Instant>) -> Result<Arc<Connection>, String> {
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         loop {
-            let mut news = pin!(self.setup.news.notified());
+            let mut dial_finished = pin!(self.setup.dial_finished.notified());
             // Register before checking the endpoints, so that no notification is missed.
-            news.as_mut().enable();
-            let again_at = match self.look(first) {
-                Ok(link) => return Ok(link),
-                Err(again_at) => again_at,
+            dial_finished.as_mut().enable();
+            let retry_at = match self.try_pick(first) {
+                Ok(conn) => return Ok(conn),
+                Err(retry_at) => retry_at,
             };
-            let wake = [again_at, deadline].into_iter().flatten().min();
-            if within(wake, news).await.is_none() && deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                return Err(self.over());
+            let wake = [retry_at, deadline].into_iter().flatten().min();
+            if within(wake, dial_finished).await.is_none() && deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                return Err(self.deadline_error());
             }
         }
     }
 
     /// Returns the first ready connection in round-robin order from index `first`, starting dials as needed. Otherwise returns the time at which to check again, unless a dial finishes earlier.
-    fn look(&self, first: usize) -> Result<Arc<Link>, Option<Instant>> {
+    fn try_pick(&self, first: usize) -> Result<Arc<Connection>, Option<Instant>> {
         let (slots, now) = (self.slots(), Instant::now());
-        let mut again_at: Option<Instant> = None;
+        let mut retry_at: Option<Instant> = None;
         for slot in (0..slots.len()).map(|i| &slots[(first + i) % slots.len()]) {
-            match slot.look(&self.setup, now) {
-                Look::Take(link) => return Ok(link),
-                Look::Expect(until) if until > now => return Err(Some(until)),
-                Look::Expect(_) => {}
-                Look::Rest(until) => again_at = Some(again_at.map_or(until, |at| at.min(until))),
+            match slot.poll(&self.setup, now) {
+                Readiness::Ready(conn) => return Ok(conn),
+                Readiness::Connecting(until) if until > now => return Err(Some(until)),
+                Readiness::Connecting(_) => {}
+                Readiness::BackingOff(until) => retry_at = Some(retry_at.map_or(until, |at| at.min(until))),
             }
         }
-        Err(again_at)
+        Err(retry_at)
     }
 
     /// Records a timeout for endpoints still being dialed when a call's deadline expires, and returns the latest dial error.
-    fn over(&self) -> String {
+    fn deadline_error(&self) -> String {
         let config = self.config();
         let mut last: Option<(Instant, String)> = None;
         for slot in self.slots().iter() {
             let state = slot.state.lock();
-            if matches!(state.phase, Phase::Dialling { .. }) {
-                config.failures.note_first(&slot.endpoint, Cause::DialTimeout(attempt_timeout(config, false)));
+            if matches!(state.phase, Phase::Dialing { .. }) {
+                config.failures.record_if_absent(&slot.endpoint, Cause::DialTimeout(attempt_timeout(config, false)));
             }
             last = last.max(state.failure.clone());
         }
@@ -199,44 +199,44 @@ impl Slot {
     }
 
     /// Returns the endpoint's readiness, and starts a dial if one is due.
-    fn look(self: &Arc<Slot>, setup: &Arc<Setup>, now: Instant) -> Look {
+    fn poll(self: &Arc<Slot>, setup: &Arc<Setup>, now: Instant) -> Readiness {
         let mut state = self.state.lock();
         let since = match &state.phase {
-            Phase::Up(link) if !link.is_lost() => return Look::Take(link.clone()),
-            Phase::Down { until } if *until > now => return Look::Rest(*until),
+            Phase::Up(conn) if !conn.is_lost() => return Readiness::Ready(conn.clone()),
+            Phase::Down { until } if *until > now => return Readiness::BackingOff(*until),
             // A task that finished without updating the phase was dropped with its runtime, so dial again in that case.
-            Phase::Dialling { since, task } if !task.is_finished() => *since,
+            Phase::Dialing { since, task } if !task.is_finished() => *since,
             _ => {
                 let timeout = attempt_timeout(&setup.config, state.has_timed_out);
                 let task =
                     tokio::spawn(Slot::connect(Arc::downgrade(self), self.endpoint.clone(), setup.clone(), timeout));
-                state.phase = Phase::Dialling { since: now, task };
+                state.phase = Phase::Dialing { since: now, task };
                 now
             }
         };
         // An endpoint that failed before gets no head start over the others.
-        Look::Expect(if state.failure.is_none() { since + HEAD_START } else { now })
+        Readiness::Connecting(if state.failure.is_none() { since + HEAD_START } else { now })
     }
 
     /// Makes one connection attempt and stores the result, unless the endpoint has been removed in the meantime.
     async fn connect(slot: Weak<Slot>, endpoint: String, setup: Arc<Setup>, timeout: Duration) {
-        let dialled = match &setup.secure {
-            Ok(secure) => dial(&endpoint, &setup.config, secure.as_ref(), timeout).await,
-            Err(why) => Err(Undialled { text: why.clone(), cause: Cause::Other(why.clone()) }),
+        let result = match &setup.tls_client {
+            Ok(tls_client) => dial(&endpoint, &setup.config, tls_client.as_ref(), timeout).await,
+            Err(reason) => Err(DialError { text: reason.clone(), cause: Cause::Other(reason.clone()) }),
         };
         let Some(slot) = slot.upgrade() else { return };
-        match dialled {
-            Ok(link) => {
+        match result {
+            Ok(conn) => {
                 *slot.state.lock() = State {
-                    phase: Phase::Up(Arc::new(link)),
+                    phase: Phase::Up(Arc::new(conn)),
                     backoff: BACKOFF_MIN,
                     failure: None,
                     has_timed_out: false,
                 };
             }
-            Err(Undialled { text, cause }) => {
-                let timed_out = matches!(cause, Cause::DialTimeout(_) | Cause::Mute(_));
-                setup.config.failures.note(&endpoint, cause);
+            Err(DialError { text, cause }) => {
+                let timed_out = matches!(cause, Cause::DialTimeout(_) | Cause::PrefaceTimeout(_));
+                setup.config.failures.record(&endpoint, cause);
                 let (mut state, now) = (slot.state.lock(), Instant::now());
                 *state = State {
                     phase: Phase::Down { until: now + state.backoff },
@@ -246,6 +246,6 @@ impl Slot {
                 };
             }
         }
-        setup.news.notify_waiters();
+        setup.dial_finished.notify_waiters();
     }
 }

@@ -11,7 +11,7 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// The protocol detected at an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Speaks {
+pub enum Protocol {
     /// Plaintext HTTP/2.
     Plain,
     /// Plaintext HTTP/1.1 without HTTP/2 support.
@@ -26,18 +26,18 @@ pub enum Speaks {
 ///
 /// # Errors
 /// Fails if the connection fails or `timeout` expires.
-pub async fn speaks(endpoint: &str, time: Duration) -> io::Result<Speaks> {
-    let asking = async {
+pub async fn probe_protocol(endpoint: &str, timeout: Duration) -> io::Result<Protocol> {
+    let probe = async {
         let address = Address::parse(endpoint);
         match first_bytes(&address).await? {
-            [_, _, _, 4, ..] => return Ok(Speaks::Plain),
-            [b'H', b'T', b'T', b'P', ..] => return Ok(Speaks::Http1),
-            [0x15 | 0x16, 3, ..] => return Ok(Speaks::Tls),
+            [_, _, _, 4, ..] => return Ok(Protocol::Plain),
+            [b'H', b'T', b'T', b'P', ..] => return Ok(Protocol::Http1),
+            [0x15 | 0x16, 3, ..] => return Ok(Protocol::Tls),
             _ => {}
         }
-        Ok(if shakes_hands(&address).await? { Speaks::Tls } else { Speaks::Unknown })
+        Ok(if responds_to_tls(&address).await? { Protocol::Tls } else { Protocol::Unknown })
     };
-    tokio::time::timeout(time, asking).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    tokio::time::timeout(timeout, probe).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 /// Sends the HTTP/2 preface and returns the first five response bytes, padded with zeros.
@@ -55,14 +55,14 @@ async fn first_bytes(address: &Address) -> io::Result<[u8; 5]> {
 }
 
 /// Returns whether the server responds to a TLS ClientHello with a handshake or an alert.
-async fn shakes_hands(address: &Address) -> io::Result<bool> {
+async fn responds_to_tls(address: &Address) -> io::Result<bool> {
     let settings = tls::Settings { skip_verify: true, ..tls::Settings::default() };
     let client =
-        tls::Live::open(settings).and_then(|live| tls::Client::new(live, &["h2"])).map_err(io::Error::other)?;
+        tls::CertStore::open(settings).and_then(|live| tls::Client::new(live, &["h2"])).map_err(io::Error::other)?;
     let stream = connect(address).await?;
-    Ok(match client.shake(address.server_name(), stream).await {
+    Ok(match client.handshake(address.server_name(), stream).await {
         Ok(_) => true,
-        Err(failed) => matches!(failed.reason, tls::Reason::Alert(_)) || failed.shown.is_some(),
+        Err(failed) => matches!(failed.reason, tls::HandshakeErrorKind::Alert(_)) || failed.peer_cert.is_some(),
     })
 }
 

@@ -4,7 +4,7 @@ use crate::call::Client;
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb;
-use api::recipes::{self, Place};
+use api::recipes::{self, QueuePosition};
 use bytes::Bytes;
 use parking_lot::Mutex as Lock;
 use pb::request_op::Request as Op;
@@ -15,11 +15,11 @@ use tokio::time::Instant;
 /// Default session TTL, in seconds (clientv3's `defaultSessionTTL`).
 const SESSION_TTL: i64 = 60;
 /// Sentinel create revision that matches no key.
-const NOWHERE: i64 = -1;
+const NO_REVISION: i64 = -1;
 
 /// Returns the requested session TTL, or the default if it is not positive.
-pub(crate) fn session_ttl(asked: i64) -> i64 {
-    if asked > 0 { asked } else { SESSION_TTL }
+pub(crate) fn session_ttl(requested: i64) -> i64 {
+    if requested > 0 { requested } else { SESSION_TTL }
 }
 
 /// A lease that is kept alive while [`Session::until_expired`] is being polled.
@@ -28,7 +28,7 @@ pub struct Session {
     client: Client,
     lease: i64,
     /// Earliest time at which the lease can expire.
-    lives_until: Lock<Instant>,
+    valid_until: Lock<Instant>,
 }
 
 impl Session {
@@ -40,8 +40,8 @@ impl Session {
         let ttl = session_ttl(ttl);
         let sent = Instant::now();
         let granted = client.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
-        let lives_until = Lock::new(sent + Duration::from_secs(granted.ttl.unsigned_abs()));
-        Ok(Session { client: client.clone(), lease: granted.id, lives_until })
+        let valid_until = Lock::new(sent + Duration::from_secs(granted.ttl.unsigned_abs()));
+        Ok(Session { client: client.clone(), lease: granted.id, valid_until })
     }
 
     /// Returns the ID of the session's lease.
@@ -51,17 +51,17 @@ impl Session {
 
     /// Renews the lease while this future is polled. Returns when the lease is gone, or may have expired because the cluster was unreachable for a whole TTL.
     pub async fn until_expired(&self) {
-        let mut renewals = self.client.keep_alive_from(self.lease, self.lives_until());
+        let mut renewals = self.client.keep_alive_from(self.lease, self.valid_until());
         while let Ok(Some(_)) = renewals.next().await {
-            if let Some(until) = renewals.lives_until() {
-                *self.lives_until.lock() = until;
+            if let Some(until) = renewals.valid_until() {
+                *self.valid_until.lock() = until;
             }
         }
     }
 
     /// Returns the earliest time at which the lease can expire, based on its last renewal.
-    pub fn lives_until(&self) -> Instant {
-        *self.lives_until.lock()
+    pub fn valid_until(&self) -> Instant {
+        *self.valid_until.lock()
     }
 
     /// Revokes the lease, which releases all locks and leaderships of the session.
@@ -72,27 +72,27 @@ impl Session {
         self.client.lease_revoke(pb::LeaseRevokeRequest { id: self.lease }).await.map(drop)
     }
 
-    fn key_below(&self, name: &str) -> Bytes {
-        recipes::key_of(name.as_bytes(), self.lease)
+    fn queue_key(&self, name: &str) -> Bytes {
+        recipes::session_key(name.as_bytes(), self.lease)
     }
 
     /// Deletes the session's key from the queue of the lock or election `name`.
     async fn leave(&self, name: &str) -> Result<(), Error> {
-        let request = pb::DeleteRangeRequest { key: self.key_below(name), ..Default::default() };
+        let request = pb::DeleteRangeRequest { key: self.queue_key(name), ..Default::default() };
         self.client.delete_range(request).await.map(drop)
     }
 }
 
 /// Joins the queue for `name` by creating the session's key if it does not exist, and reads the head of the queue.
-async fn take_place(session: &Session, name: &str, value: Bytes) -> Result<Place, Error> {
-    session.client.txn(recipes::take_place(name.as_bytes(), session.lease, value)).await.map(Place::read)
+async fn enqueue(session: &Session, name: &str, value: Bytes) -> Result<QueuePosition, Error> {
+    session.client.txn(recipes::enqueue_txn(name.as_bytes(), session.lease, value)).await.map(QueuePosition::from_response)
 }
 
 /// Waits until the session's key, created at `revision`, is the oldest below the name, and returns the revision of the read
 /// that confirmed it. Returns `None` as soon as that key is deleted, even if it has been created again.
 async fn wait_until_first(session: &Session, name: &str, revision: i64) -> Result<Option<i64>, Error> {
-    let (client, key) = (&session.client, session.key_below(name));
-    let older = recipes::newest_before(&recipes::below(name.as_bytes()), revision);
+    let (client, key) = (&session.client, session.queue_key(name));
+    let older = recipes::newest_before(&recipes::key_prefix(name.as_bytes()), revision);
     loop {
         let older = client.range(older.clone()).await?;
         // Read second, because the key must still exist at a time when no older one does.
@@ -111,12 +111,12 @@ async fn wait_until_first(session: &Session, name: &str, revision: i64) -> Resul
 
 /// Like [`wait_until_first`], but leaves the queue if the wait fails.
 async fn wait_or_leave(session: &Session, name: &str, revision: i64) -> Result<Option<i64>, Error> {
-    let waited = wait_until_first(session, name, revision).await;
-    if waited.is_err() {
+    let result = wait_until_first(session, name, revision).await;
+    if result.is_err() {
         // Report the original error. If the delete fails too, the key is removed when the lease expires.
         drop(session.leave(name).await);
     }
-    waited
+    result
 }
 
 /// Returns whether the watch was canceled by compaction, from which callers recover by reading again. Any other cancellation is an error.
@@ -149,29 +149,29 @@ pub struct Mutex<'a> {
     session: &'a Session,
     name: String,
     /// Create revision of this session's lock key.
-    place: AtomicI64,
+    create_revision: AtomicI64,
 }
 
 impl<'a> Mutex<'a> {
     /// Creates a handle to the lock `name` for `session`, without acquiring it.
     pub fn new(session: &'a Session, name: &str) -> Mutex<'a> {
-        Mutex { session, name: name.to_owned(), place: AtomicI64::new(NOWHERE) }
+        Mutex { session, name: name.to_owned(), create_revision: AtomicI64::new(NO_REVISION) }
     }
 
     /// Returns the key that represents this session's hold on the lock.
     pub fn key(&self) -> Bytes {
-        self.session.key_below(&self.name)
+        self.session.queue_key(&self.name)
     }
 
     /// Returns a comparison that is true while the session still holds the lock acquired by the last [`Mutex::lock`] or [`Mutex::try_lock`]. Use it to guard transactions against a lost lock (clientv3's `IsOwner`).
     pub fn is_owner(&self) -> pb::Compare {
-        recipes::created_is(&self.key(), self.place.load(Ordering::Relaxed))
+        recipes::created_at(&self.key(), self.create_revision.load(Ordering::Relaxed))
     }
 
-    async fn take_place(&self) -> Result<Place, Error> {
-        let place = take_place(self.session, &self.name, Bytes::new()).await?;
-        self.place.store(place.revision, Ordering::Relaxed);
-        Ok(place)
+    async fn enqueue(&self) -> Result<QueuePosition, Error> {
+        let position = enqueue(self.session, &self.name, Bytes::new()).await?;
+        self.create_revision.store(position.revision, Ordering::Relaxed);
+        Ok(position)
     }
 
     /// Waits for the lock and returns a revision at which it was held.
@@ -180,11 +180,11 @@ impl<'a> Mutex<'a> {
     /// [`Error::SessionExpired`] as soon as the waiter's key is deleted, for example because its lease expired. After any other
     /// error the key is deleted if possible. If even the first request failed, the key may exist: lock again or close the session.
     pub async fn lock(&self) -> Result<i64, Error> {
-        let place = self.take_place().await?;
-        if place.is_first() {
-            return Ok(place.header.map_or(0, |h| h.revision));
+        let position = self.enqueue().await?;
+        if position.is_first() {
+            return Ok(position.header.map_or(0, |h| h.revision));
         }
-        wait_or_leave(self.session, &self.name, place.revision).await?.ok_or(Error::SessionExpired)
+        wait_or_leave(self.session, &self.name, position.revision).await?.ok_or(Error::SessionExpired)
     }
 
     /// Acquires the lock without waiting and returns the revision at which it was held, or `None` if another session holds it.
@@ -192,9 +192,9 @@ impl<'a> Mutex<'a> {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn try_lock(&self) -> Result<Option<i64>, Error> {
-        let place = self.take_place().await?;
-        if place.is_first() {
-            return Ok(place.header.map(|h| h.revision));
+        let position = self.enqueue().await?;
+        if position.is_first() {
+            return Ok(position.header.map(|h| h.revision));
         }
         self.unlock().await?;
         Ok(None)
@@ -205,7 +205,7 @@ impl<'a> Mutex<'a> {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn unlock(&self) -> Result<(), Error> {
-        self.place.store(NOWHERE, Ordering::Relaxed);
+        self.create_revision.store(NO_REVISION, Ordering::Relaxed);
         self.session.leave(&self.name).await
     }
 }
@@ -224,12 +224,12 @@ pub struct Election<'a> {
 impl<'a> Election<'a> {
     /// Creates a handle through which `session` can campaign in the election `name`.
     pub fn new(session: &'a Session, name: &str) -> Election<'a> {
-        Election { session, name: name.to_owned(), elected: AtomicI64::new(NOWHERE) }
+        Election { session, name: name.to_owned(), elected: AtomicI64::new(NO_REVISION) }
     }
 
     /// Returns this candidate's key.
     pub fn key(&self) -> Bytes {
-        self.session.key_below(&self.name)
+        self.session.queue_key(&self.name)
     }
 
     /// Proposes a value and waits to be elected.
@@ -238,12 +238,12 @@ impl<'a> Election<'a> {
     /// [`Error::NotLeader`] as soon as the candidate's key is deleted, for example because its lease expired. If the wait fails
     /// for another reason, the key is deleted if possible.
     pub async fn campaign(&self, value: Bytes) -> Result<(), Error> {
-        let place = take_place(self.session, &self.name, value.clone()).await?;
-        if place.existing.is_some_and(|old| old.value != value) && !self.set_value(place.revision, value).await? {
+        let position = enqueue(self.session, &self.name, value.clone()).await?;
+        if position.existing.is_some_and(|old| old.value != value) && !self.set_value(position.revision, value).await? {
             return Err(Error::NotLeader);
         }
-        wait_or_leave(self.session, &self.name, place.revision).await?.ok_or(Error::NotLeader)?;
-        self.elected.store(place.revision, Ordering::Relaxed);
+        wait_or_leave(self.session, &self.name, position.revision).await?.ok_or(Error::NotLeader)?;
+        self.elected.store(position.revision, Ordering::Relaxed);
         Ok(())
     }
 
@@ -251,7 +251,7 @@ impl<'a> Election<'a> {
     async fn set_value(&self, revision: i64, value: Bytes) -> Result<bool, Error> {
         let put = pb::PutRequest { key: self.key(), value, lease: self.session.lease, ..Default::default() };
         let request = pb::TxnRequest {
-            compare: vec![recipes::created_is(&self.key(), revision)],
+            compare: vec![recipes::created_at(&self.key(), revision)],
             success: vec![recipes::op(Op::RequestPut(put))],
             failure: Vec::new(),
         };
@@ -264,13 +264,13 @@ impl<'a> Election<'a> {
     /// Returns [`Error::NotLeader`] if this candidate was not elected, has resigned or has lost its session. Also fails if the request fails.
     pub async fn proclaim(&self, value: Bytes) -> Result<(), Error> {
         let elected = self.elected.load(Ordering::Relaxed);
-        if elected == NOWHERE {
+        if elected == NO_REVISION {
             return Err(Error::NotLeader);
         }
         match self.set_value(elected, value).await? {
             true => Ok(()),
             false => {
-                self.elected.store(NOWHERE, Ordering::Relaxed);
+                self.elected.store(NO_REVISION, Ordering::Relaxed);
                 Err(Error::NotLeader)
             }
         }
@@ -281,7 +281,7 @@ impl<'a> Election<'a> {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn resign(&self) -> Result<(), Error> {
-        self.elected.store(NOWHERE, Ordering::Relaxed);
+        self.elected.store(NO_REVISION, Ordering::Relaxed);
         self.session.leave(&self.name).await
     }
 
@@ -290,7 +290,7 @@ impl<'a> Election<'a> {
     /// # Errors
     /// Returns [`Error::NoLeader`] if there is no leader. Also fails if the request fails.
     pub async fn leader(client: &Client, name: &str) -> Result<mvccpb::KeyValue, Error> {
-        let response = client.range(recipes::oldest(&recipes::below(name.as_bytes()))).await?;
+        let response = client.range(recipes::oldest(&recipes::key_prefix(name.as_bytes()))).await?;
         response.kvs.into_iter().next().ok_or(Error::NoLeader)
     }
 
@@ -301,14 +301,14 @@ impl<'a> Election<'a> {
     pub async fn observe(
         client: &Client,
         name: &str,
-        mut seen: impl FnMut(pb::RangeResponse) -> bool,
+        mut on_change: impl FnMut(pb::RangeResponse) -> bool,
     ) -> Result<(), Error> {
-        let all = recipes::oldest(&recipes::below(name.as_bytes()));
+        let candidates = recipes::oldest(&recipes::key_prefix(name.as_bytes()));
         loop {
-            let response = client.range(all.clone()).await?;
+            let response = client.range(candidates.clone()).await?;
             let (header, leader) = match response.kvs.into_iter().next() {
                 Some(leader) => (response.header, leader),
-                None => match first_candidate(client, &all, response.header.map_or(0, |h| h.revision)).await? {
+                None => match first_candidate(client, &candidates, response.header.map_or(0, |h| h.revision)).await? {
                     Some(first) => first,
                     None => continue,
                 },
@@ -316,10 +316,10 @@ impl<'a> Election<'a> {
             // Watch from the revision of the read, because the leader's last update may have been compacted.
             let from = header.map_or(leader.mod_revision, |h| h.revision) + 1;
             let key = leader.key.clone();
-            if !seen(pb::RangeResponse { header, kvs: vec![leader], ..Default::default() }) {
+            if !on_change(pb::RangeResponse { header, kvs: vec![leader], ..Default::default() }) {
                 return Ok(());
             }
-            if !follow(client, key, from, &mut seen).await? {
+            if !watch_leader(client, key, from, &mut on_change).await? {
                 return Ok(());
             }
         }
@@ -329,12 +329,12 @@ impl<'a> Election<'a> {
 /// Waits for the first put under the election prefix. Returns `None` if compaction may have hidden it.
 async fn first_candidate(
     client: &Client,
-    all: &pb::RangeRequest,
+    candidates: &pb::RangeRequest,
     revision: i64,
 ) -> Result<Option<(Option<pb::ResponseHeader>, mvccpb::KeyValue)>, Error> {
     let mut watch = client.watch(pb::WatchCreateRequest {
-        key: all.key.clone(),
-        range_end: all.range_end.clone(),
+        key: candidates.key.clone(),
+        range_end: candidates.range_end.clone(),
         start_revision: revision,
         filters: vec![pb::watch_create_request::FilterType::Nodelete as i32],
         ..Default::default()
@@ -353,11 +353,11 @@ async fn first_candidate(
 }
 
 /// Passes each new value of the leader to `on_change` until its key is deleted. Returns whether to keep observing.
-async fn follow(
+async fn watch_leader(
     client: &Client,
     key: Bytes,
     start_revision: i64,
-    seen: &mut impl FnMut(pb::RangeResponse) -> bool,
+    on_change: &mut impl FnMut(pb::RangeResponse) -> bool,
 ) -> Result<bool, Error> {
     let mut watch = client.watch(pb::WatchCreateRequest { key, start_revision, ..Default::default() });
     while let Some(response) = watch.next().await? {
@@ -367,7 +367,7 @@ async fn follow(
         for event in response.events {
             let deleted = event.r#type() == mvccpb::event::EventType::Delete;
             let Some(kv) = event.kv.filter(|_| !deleted) else { return Ok(true) };
-            if !seen(pb::RangeResponse { header: response.header, kvs: vec![kv], ..Default::default() }) {
+            if !on_change(pb::RangeResponse { header: response.header, kvs: vec![kv], ..Default::default() }) {
                 return Ok(false);
             }
         }

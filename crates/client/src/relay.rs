@@ -1,7 +1,7 @@
 //! Forwards gRPC calls to the cluster on behalf of a proxy. This module only picks the connection and does not decode requests or responses.
 
 use crate::call::Client;
-use crate::dial::Link;
+use crate::dial::Connection;
 use http_body::Frame;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -17,16 +17,16 @@ impl Client {
     /// # Errors
     /// Fails if no endpoint connects in time, or the connection breaks before the response starts.
     pub async fn relay(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
-        let link = self.link().await?;
-        let mut channel = link.channel.clone();
+        let conn = self.connection().await?;
+        let mut channel = conn.channel.clone();
         let response = async {
             poll_fn(|cx| channel.poll_ready(cx)).await?;
             channel.call(request).await
         };
         match response.await {
-            Ok(response) => Ok(response.map(|body| Body::new(Relayed { body, link, over: false }))),
+            Ok(response) => Ok(response.map(|body| Body::new(RelayedBody { body, conn, finished: false }))),
             Err(e) => {
-                link.lose();
+                conn.mark_lost();
                 Err(Status::unavailable(format!("error reading from server: {e}")))
             }
         }
@@ -34,33 +34,33 @@ impl Client {
 }
 
 /// A forwarded response body that turns a broken connection into `Unavailable` trailers.
-struct Relayed {
+struct RelayedBody {
     body: Body,
-    link: Arc<Link>,
-    over: bool,
+    conn: Arc<Connection>,
+    finished: bool,
 }
 
-impl http_body::Body for Relayed {
+impl http_body::Body for RelayedBody {
     type Data = bytes::Bytes;
     type Error = Status;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Self::Data>, Status>>> {
         let this = self.get_mut();
-        if this.over {
+        if this.finished {
             return Poll::Ready(None);
         }
-        let failed = match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
-            Some(Err(failed)) => failed,
+        let error = match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
+            Some(Err(error)) => error,
             other => return Poll::Ready(other),
         };
-        this.over = true;
-        this.link.lose();
-        let told = Status::unavailable(format!("error reading from server: {}", failed.message()));
+        this.finished = true;
+        this.conn.mark_lost();
+        let status = Status::unavailable(format!("error reading from server: {}", error.message()));
         let mut trailers = http::HeaderMap::with_capacity(2);
-        Poll::Ready(Some(told.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
+        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.over || self.body.is_end_stream()
+        self.finished || self.body.is_end_stream()
     }
 }

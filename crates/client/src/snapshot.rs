@@ -10,13 +10,13 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 /// Size of the SHA-256 checksum at the end of the stream, in bytes.
-const SUM_BYTES: u64 = 32;
+const CHECKSUM_BYTES: u64 = 32;
 /// Every database size is a multiple of this, so the total size shows whether a checksum is appended.
 const SECTOR_BYTES: u64 = 512;
 
 /// Size and storage version of a downloaded database snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Saved {
+pub struct SavedSnapshot {
     /// Size in bytes, including the trailing checksum.
     pub size: u64,
     /// The server's storage version, or empty if the server is too old to report it.
@@ -31,22 +31,22 @@ pub enum SaveError {
     /// The snapshot file could not be written.
     Io(io::Error),
     /// The stream did not end with a checksum.
-    NoSum {
+    MissingChecksum {
         /// Number of bytes received.
         bytes: u64,
     },
     /// The checksum does not match the received data.
-    WrongSum,
+    ChecksumMismatch,
 }
 
 impl std::fmt::Display for SaveError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             SaveError::Rpc(e) => e.fmt(f),
-            SaveError::Io(e) => f.write_str(&go::os_text(e)),
+            SaveError::Io(e) => f.write_str(&go::format_os_error(e)),
             // Keep Go's text, because scripts match on it.
-            SaveError::NoSum { bytes } => write!(f, "sha256 checksum not found [bytes: {bytes}]"),
-            SaveError::WrongSum => {
+            SaveError::MissingChecksum { bytes } => write!(f, "sha256 checksum not found [bytes: {bytes}]"),
+            SaveError::ChecksumMismatch => {
                 f.write_str("sha256 checksum mismatch: the snapshot was corrupted in transit; save it again")
             }
         }
@@ -81,7 +81,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails on a server error, an I/O error or a bad checksum. An incomplete download never creates or replaces the file at `path`.
-    pub async fn save_snapshot(&self, path: &Path) -> Result<Saved, SaveError> {
+    pub async fn save_snapshot(&self, path: &Path) -> Result<SavedSnapshot, SaveError> {
         let mut part = path.as_os_str().to_owned();
         part.push(".part");
         let part = Path::new(&part);
@@ -98,7 +98,7 @@ impl Client {
         Ok(saved)
     }
 
-    async fn save_part(&self, part: &Path) -> Result<Saved, SaveError> {
+    async fn save_part(&self, part: &Path) -> Result<SavedSnapshot, SaveError> {
         let mut file = create(part)?;
         let saved = receive(self.snapshot().await?, &mut file, |_, _| ()).await?;
         file.sync_all()?;
@@ -131,44 +131,44 @@ pub async fn receive(
     mut stream: Stream<pb::SnapshotResponse>,
     to: &mut impl Write,
     mut progress: impl FnMut(u64, u64),
-) -> Result<Saved, SaveError> {
-    let mut check = Check::default();
-    while let Some(piece) = stream.next().await? {
-        to.write_all(&piece.blob)?;
-        check.take(&piece);
-        progress(check.saved.size, piece.remaining_bytes);
+) -> Result<SavedSnapshot, SaveError> {
+    let mut verifier = Verifier::default();
+    while let Some(chunk) = stream.next().await? {
+        to.write_all(&chunk.blob)?;
+        verifier.update(&chunk);
+        progress(verifier.saved.size, chunk.remaining_bytes);
     }
-    check.finish()
+    verifier.finish()
 }
 
 /// Hashes all but the last 32 bytes of a stream, to compare the hash with those bytes at the end.
 #[derive(Default)]
-struct Check {
-    saved: Saved,
+struct Verifier {
+    saved: SavedSnapshot,
     sum: Sha256,
     /// The last 32 bytes received, which are the checksum if the stream ends here.
     tail: Vec<u8>,
 }
 
-impl Check {
-    fn take(&mut self, piece: &pb::SnapshotResponse) {
-        self.saved.size += piece.blob.len() as u64;
-        if !piece.version.is_empty() {
-            self.saved.version.clone_from(&piece.version);
+impl Verifier {
+    fn update(&mut self, chunk: &pb::SnapshotResponse) {
+        self.saved.size += chunk.blob.len() as u64;
+        if !chunk.version.is_empty() {
+            self.saved.version.clone_from(&chunk.version);
         }
-        self.tail.extend_from_slice(&piece.blob);
-        let surplus = self.tail.len().saturating_sub(SUM_BYTES as usize);
+        self.tail.extend_from_slice(&chunk.blob);
+        let surplus = self.tail.len().saturating_sub(CHECKSUM_BYTES as usize);
         self.sum.update(&self.tail[..surplus]);
         self.tail.drain(..surplus);
     }
 
-    fn finish(self) -> Result<Saved, SaveError> {
-        if self.saved.size % SECTOR_BYTES != SUM_BYTES {
-            return Err(SaveError::NoSum { bytes: self.saved.size });
+    fn finish(self) -> Result<SavedSnapshot, SaveError> {
+        if self.saved.size % SECTOR_BYTES != CHECKSUM_BYTES {
+            return Err(SaveError::MissingChecksum { bytes: self.saved.size });
         }
         match self.sum.finalize().as_slice() == self.tail {
             true => Ok(self.saved),
-            false => Err(SaveError::WrongSum),
+            false => Err(SaveError::ChecksumMismatch),
         }
     }
 }
@@ -177,26 +177,26 @@ impl Check {
 mod tests {
     use super::*;
 
-    fn checked(pieces: &[&[u8]]) -> Result<Saved, SaveError> {
-        let mut check = Check::default();
-        for piece in pieces {
-            check.take(&pb::SnapshotResponse { blob: piece.to_vec().into(), ..Default::default() });
+    fn verify(chunks: &[&[u8]]) -> Result<SavedSnapshot, SaveError> {
+        let mut verifier = Verifier::default();
+        for chunk in chunks {
+            verifier.update(&pb::SnapshotResponse { blob: chunk.to_vec().into(), ..Default::default() });
         }
-        check.finish()
+        verifier.finish()
     }
 
     #[test]
-    fn a_snapshot_is_whole_or_refused() {
+    fn truncated_or_corrupted_snapshot_is_rejected() {
         let pages = vec![7; 1024];
         let sum = Sha256::digest(&pages);
         // The checksum may be split across chunks.
-        assert_eq!(checked(&[&pages, &sum]).unwrap().size, 1056);
-        assert_eq!(checked(&[&pages[..1], &pages[1..], &sum[..5], &sum[5..]]).unwrap().size, 1056);
-        assert!(matches!(checked(&[&pages]), Err(SaveError::NoSum { bytes: 1024 })));
-        assert!(matches!(checked(&[&pages, &sum[..31]]), Err(SaveError::NoSum { bytes: 1055 })));
-        assert!(matches!(checked(&[]), Err(SaveError::NoSum { bytes: 0 })));
+        assert_eq!(verify(&[&pages, &sum]).unwrap().size, 1056);
+        assert_eq!(verify(&[&pages[..1], &pages[1..], &sum[..5], &sum[5..]]).unwrap().size, 1056);
+        assert!(matches!(verify(&[&pages]), Err(SaveError::MissingChecksum { bytes: 1024 })));
+        assert!(matches!(verify(&[&pages, &sum[..31]]), Err(SaveError::MissingChecksum { bytes: 1055 })));
+        assert!(matches!(verify(&[]), Err(SaveError::MissingChecksum { bytes: 0 })));
         let mut damaged = pages.clone();
         damaged[100] ^= 1;
-        assert!(matches!(checked(&[&damaged, &sum]), Err(SaveError::WrongSum)));
+        assert!(matches!(verify(&[&damaged, &sum]), Err(SaveError::ChecksumMismatch)));
     }
 }

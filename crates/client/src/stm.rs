@@ -15,11 +15,11 @@ use crate::call::Client;
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
-use api::recipes::{modified_before, modified_is, op};
+use api::recipes::{modified_before, modified_at, op};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pb::request_op::Request as Op;
-use pb::response_op::Response as Done;
+use pb::response_op::Response as OpResponse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::Code;
@@ -89,9 +89,9 @@ struct Run {
     /// Revision at which all reads are made, set by the first read.
     pinned: Option<i64>,
     /// Whether the pinned revision was compacted, which makes further reads impossible.
-    lost: bool,
+    compacted: bool,
     /// Set if the previous attempt's revision was compacted. The first read then bypasses caches such as a leasing proxy, which could return the same old revision again.
-    is_wary: bool,
+    bypass_cache: bool,
 }
 
 impl Client {
@@ -119,35 +119,35 @@ impl Client {
     ///
     /// # Errors
     /// Returns the closure's error, in which case nothing was written. Also fails if the server returns an error or the deadline expires. If the connection broke during the commit (`Unavailable`), the transaction may have been applied.
-    pub async fn transact<T, E: From<Error>, Done: Future<Output = Result<T, E>>>(
+    pub async fn transact<T, E: From<Error>, OpResponse: Future<Output = Result<T, E>>>(
         &self,
-        program: impl FnMut(Stm) -> Done,
+        apply: impl FnMut(Stm) -> OpResponse,
     ) -> Result<Committed<T>, E> {
-        self.transact_with(Isolation::default(), program).await
+        self.transact_with(Isolation::default(), apply).await
     }
 
     /// Like [`Client::transact`], with the given isolation level.
     ///
     /// # Errors
     /// Fails in the same cases as `Client::transact`.
-    pub async fn transact_with<T, E: From<Error>, Done: Future<Output = Result<T, E>>>(
+    pub async fn transact_with<T, E: From<Error>, OpResponse: Future<Output = Result<T, E>>>(
         &self,
         isolation: Isolation,
-        mut program: impl FnMut(Stm) -> Done,
+        mut apply: impl FnMut(Stm) -> OpResponse,
     ) -> Result<Committed<T>, E> {
         let mut run = Run::default();
         for runs in 1.. {
             let stm = Stm { client: self.clone(), isolation, run: Arc::new(Mutex::new(run)) };
-            let outcome = program(stm.clone()).await;
+            let outcome = apply(stm.clone()).await;
             // The pinned revision was compacted, so discard the result, even an error, and retry.
-            if stm.run.lock().lost {
-                run = Run { is_wary: true, ..Run::default() };
+            if stm.run.lock().compacted {
+                run = Run { bypass_cache: true, ..Run::default() };
                 continue;
             }
             let value = outcome?;
             match stm.commit().await? {
-                Ended::Done(revision) => return Ok(Committed { value, revision, runs }),
-                Ended::Conflict(fetched) => run = Run { fetched, ..Run::default() },
+                CommitOutcome::OpResponse(revision) => return Ok(Committed { value, revision, runs }),
+                CommitOutcome::Conflict(fetched) => run = Run { fetched, ..Run::default() },
             }
         }
         unreachable!("the loop ends with a return")
@@ -155,9 +155,9 @@ impl Client {
 }
 
 /// Outcome of an STM commit.
-enum Ended {
+enum CommitOutcome {
     /// The transaction committed at this revision.
-    Done(i64),
+    OpResponse(i64),
     /// A concurrent write conflicted. Holds the current values for the retry.
     Conflict(Reads),
 }
@@ -192,27 +192,27 @@ impl Stm {
     pub async fn fetch<K: Into<Bytes>>(&self, keys: impl IntoIterator<Item = K>) -> Result<(), Error> {
         let missing = self.missing(keys.into_iter().map(Into::into));
         for keys in missing.chunks(FETCHED_MAX) {
-            while !self.look_at(keys).await? {}
+            while !self.try_fetch(keys).await? {}
         }
         Ok(())
     }
 
     /// Adds `keys` to the read set. Returns `false` if a concurrent read pinned a different revision first, so the keys must be read again.
-    async fn look_at(&self, keys: &[Bytes]) -> Result<bool, Error> {
-        let reads = match self.ask(keys).await {
+    async fn try_fetch(&self, keys: &[Bytes]) -> Result<bool, Error> {
+        let reads = match self.read_keys(keys).await {
             // Compaction only affects an attempt with a pinned revision.
             Err(e) if e.is(&api::Error::Compacted) && self.pinned().is_some() => {
-                self.run.lock().lost = true;
+                self.run.lock().compacted = true;
                 return Err(e);
             }
             reads => reads?,
         };
         let mut run = self.run.lock();
-        if !reads.iter().all(|read| run.fits(read, self.is_of_one_revision())) {
+        if !reads.iter().all(|read| run.is_consistent(read, self.pins_revision())) {
             return Ok(false);
         }
         for (key, read) in keys.iter().zip(reads) {
-            run.remember(key.clone(), read, self.is_of_one_revision());
+            run.record_read(key.clone(), read, self.pins_revision());
         }
         Ok(true)
     }
@@ -222,9 +222,9 @@ impl Stm {
         let mut run = self.run.lock();
         let mut missing = Vec::new();
         for key in keys {
-            let fetched = run.fetched.remove(&key).filter(|read| run.fits(read, self.is_of_one_revision()));
+            let fetched = run.fetched.remove(&key).filter(|read| run.is_consistent(read, self.pins_revision()));
             match fetched {
-                Some(read) => run.remember(key, read, self.is_of_one_revision()),
+                Some(read) => run.record_read(key, read, self.pins_revision()),
                 None if !run.reads.contains_key(&key) => missing.push(key),
                 None => {}
             }
@@ -251,7 +251,7 @@ impl Stm {
         self.run.lock().writes.insert(key.into(), Write::Delete);
     }
 
-    fn is_of_one_revision(&self) -> bool {
+    fn pins_revision(&self) -> bool {
         matches!(self.isolation, Isolation::SerializableSnapshot | Isolation::Serializable)
     }
 
@@ -261,20 +261,20 @@ impl Stm {
     }
 
     /// Reads keys in one request, at the pinned revision if there is one.
-    async fn ask(&self, keys: &[Bytes]) -> Result<Vec<Read>, Error> {
+    async fn read_keys(&self, keys: &[Bytes]) -> Result<Vec<Read>, Error> {
         // The read that pins the revision is linearizable. Later reads name that revision, so any member can serve them.
-        let serializable = self.pinned().is_some() || !self.is_of_one_revision();
-        match self.ask_as(keys, serializable).await {
+        let serializable = self.pinned().is_some() || !self.pins_revision();
+        match self.send_reads(keys, serializable).await {
             // The member lags behind the pinned revision. A linearizable read waits until it has caught up.
-            Err(e) if serializable && e.is(&api::Error::FutureRev) => self.ask_as(keys, false).await,
+            Err(e) if serializable && e.is(&api::Error::FutureRev) => self.send_reads(keys, false).await,
             reads => reads,
         }
     }
 
-    async fn ask_as(&self, keys: &[Bytes], serializable: bool) -> Result<Vec<Read>, Error> {
+    async fn send_reads(&self, keys: &[Bytes], serializable: bool) -> Result<Vec<Read>, Error> {
         let revision = self.pinned().unwrap_or(0);
         // Request the key as a one-key range, because leasing caches do not serve ranges.
-        let is_range = revision == 0 && self.run.lock().is_wary;
+        let is_range = revision == 0 && self.run.lock().bypass_cache;
         let end = |key: &Bytes| if is_range { [key, &b"\0"[..]].concat().into() } else { Bytes::new() };
         let get = |key: &Bytes| pb::RangeRequest {
             key: key.clone(),
@@ -290,8 +290,8 @@ impl Stm {
             }
             keys => {
                 let success = keys.iter().map(|key| op(Op::RequestRange(get(key)))).collect();
-                let done = self.client.repeatable_txn(pb::TxnRequest { success, ..Default::default() }).await?;
-                (done.header, ranges_of(done))
+                let response = self.client.repeatable_txn(pb::TxnRequest { success, ..Default::default() }).await?;
+                (response.header, ranges_of(response))
             }
         };
         let at = if revision > 0 { revision } else { header.map_or(0, |header| header.revision) };
@@ -302,40 +302,40 @@ impl Stm {
         }
     }
 
-    async fn commit(&self) -> Result<Ended, Error> {
+    async fn commit(&self) -> Result<CommitOutcome, Error> {
         // Take the state, so that tasks that the closure left running cannot affect the commit.
         let Run { reads, writes, .. } = std::mem::take(&mut *self.run.lock());
         let compare = conflicts(self.isolation, &reads, &writes);
         // With nothing to write or validate, no request is needed.
         if compare.is_empty() && writes.is_empty() {
-            return Ok(Ended::Done(first_read(&reads).unwrap_or(0)));
+            return Ok(CommitOutcome::OpResponse(first_read(&reads).unwrap_or(0)));
         }
         let keys: Vec<Bytes> = reads.into_keys().collect();
         let get = |key: &Bytes| op(Op::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() }));
         // Without comparisons the failure branch never runs, but its reads would count against the server's operation limit.
         let failure = if compare.is_empty() { Vec::new() } else { keys.iter().map(get).collect() };
         let success = writes.into_iter().map(write).collect();
-        let done = self.client.txn(pb::TxnRequest { compare, success, failure }).await?;
-        let revision = done.header.as_ref().map_or(0, |header| header.revision);
-        if done.succeeded {
-            return Ok(Ended::Done(revision));
+        let response = self.client.txn(pb::TxnRequest { compare, success, failure }).await?;
+        let revision = response.header.as_ref().map_or(0, |header| header.revision);
+        if response.succeeded {
+            return Ok(CommitOutcome::OpResponse(revision));
         }
         // Without a pinned revision, the retry should read current values instead of prefetched ones.
-        if !self.is_of_one_revision() {
-            return Ok(Ended::Conflict(BTreeMap::new()));
+        if !self.pins_revision() {
+            return Ok(CommitOutcome::Conflict(BTreeMap::new()));
         }
-        Ok(Ended::Conflict(keys.into_iter().zip(reads_of(ranges_of(done), revision)).collect()))
+        Ok(CommitOutcome::Conflict(keys.into_iter().zip(reads_of(ranges_of(response), revision)).collect()))
     }
 }
 
 impl Run {
     /// Returns whether `read` was made at the pinned revision, or no revision is pinned.
-    fn fits(&self, read: &Read, is_of_one_revision: bool) -> bool {
-        !is_of_one_revision || self.pinned.is_none_or(|pinned| pinned == read.at)
+    fn is_consistent(&self, read: &Read, pins_revision: bool) -> bool {
+        !pins_revision || self.pinned.is_none_or(|pinned| pinned == read.at)
     }
 
-    fn remember(&mut self, key: Bytes, read: Read, is_of_one_revision: bool) {
-        if is_of_one_revision {
+    fn record_read(&mut self, key: Bytes, read: Read, pins_revision: bool) {
+        if pins_revision {
             self.pinned.get_or_insert(read.at);
         }
         self.reads.insert(key, read);
@@ -350,7 +350,7 @@ fn first_read(reads: &Reads) -> Option<i64> {
 
 /// Returns the comparisons that must hold for the commit to succeed.
 fn conflicts(isolation: Isolation, reads: &Reads, writes: &BTreeMap<Bytes, Write>) -> Vec<pb::Compare> {
-    let unchanged = |(key, read): (&Bytes, &Read)| modified_is(key, read.revision());
+    let unchanged = |(key, read): (&Bytes, &Read)| modified_at(key, read.revision());
     let mut all: Vec<pb::Compare> = match isolation {
         Isolation::ReadCommitted => Vec::new(),
         _ => reads.iter().map(unchanged).collect(),
@@ -370,12 +370,12 @@ fn write((key, write): (Bytes, Write)) -> pb::RequestOp {
     })
 }
 
-fn ranges_of(done: pb::TxnResponse) -> Vec<pb::RangeResponse> {
+fn ranges_of(response: pb::TxnResponse) -> Vec<pb::RangeResponse> {
     let range = |response: pb::ResponseOp| match response.response {
-        Some(Done::ResponseRange(range)) => Some(range),
+        Some(OpResponse::ResponseRange(range)) => Some(range),
         _ => None,
     };
-    done.responses.into_iter().filter_map(range).collect()
+    response.responses.into_iter().filter_map(range).collect()
 }
 
 fn reads_of(ranges: Vec<pb::RangeResponse>, at: i64) -> impl Iterator<Item = Read> {

@@ -23,19 +23,19 @@ const REQUESTS_MAX: usize = 4;
 pub struct Watch {
     client: Client,
     request: pb::WatchCreateRequest,
-    open: Option<(mpsc::Sender<pb::WatchRequest>, Stream<pb::WatchResponse>)>,
+    stream: Option<(mpsc::Sender<pb::WatchRequest>, Stream<pb::WatchResponse>)>,
     /// Fragments received so far of an incomplete response on the current stream.
-    begun: Option<pb::WatchResponse>,
+    partial: Option<pb::WatchResponse>,
     /// The client's login count when the stream was opened.
     logins: u64,
-    over: bool,
+    canceled: bool,
 }
 
 impl Client {
     /// Watches keys. Nothing is sent before the first [`Watch::next`].
     pub fn watch(&self, mut request: pb::WatchCreateRequest) -> Watch {
-        self.namespace.iter().for_each(|namespace| namespace.watch(&mut request));
-        Watch { client: self.clone(), request, open: None, begun: None, logins: 0, over: false }
+        self.namespace.iter().for_each(|namespace| namespace.prefix_watch(&mut request));
+        Watch { client: self.clone(), request, stream: None, partial: None, logins: 0, canceled: false }
     }
 }
 
@@ -45,17 +45,17 @@ impl Watch {
     /// # Errors
     /// Fails if the server rejects the stream. Connection failures are retried.
     pub async fn next(&mut self) -> Result<Option<pb::WatchResponse>, Error> {
-        while !self.over {
+        while !self.canceled {
             match self.receive().await {
                 Ok(Some(response)) => {
-                    if let Some(whole) = self.joined(response) {
-                        self.note(&whole);
-                        return Ok(Some(whole));
+                    if let Some(merged) = self.merge_fragments(response) {
+                        self.record_progress(&merged);
+                        return Ok(Some(merged));
                     }
                 }
                 // The stream ended without an error. Resume on a new one.
                 Ok(None) => self.reopen_soon().await,
-                Err(e) if may_pass(&e) || self.client.can_avoid_learner(&e) => self.reopen_soon().await,
+                Err(e) if is_transient(&e) || self.client.can_avoid_learner(&e) => self.reopen_soon().await,
                 Err(e) => return Err(e),
             }
         }
@@ -63,44 +63,44 @@ impl Watch {
     }
 
     async fn reopen_soon(&mut self) {
-        self.open = None;
+        self.stream = None;
         tokio::time::sleep(RECONNECT_WAIT).await;
     }
 
     /// Returns the next message, or `None` if a new stream is needed. Refreshes the token if the server rejected it.
     async fn receive(&mut self) -> Result<Option<pb::WatchResponse>, Error> {
-        let received = self.ask().await;
-        let speaker = &self.client.speaker;
-        let may_mend = match &received {
-            Ok(Some(response)) => response.created && speaker.may_mend_watch(&response.cancel_reason),
+        let received = self.next_message().await;
+        let token_source = &self.client.token_source;
+        let should_refresh = match &received {
+            Ok(Some(response)) => response.created && token_source.should_refresh_for_watch(&response.cancel_reason),
             Ok(None) => false,
-            Err(e) => speaker.may_mend(e),
+            Err(e) => token_source.should_refresh(e),
         };
-        if !may_mend {
+        if !should_refresh {
             return received;
         }
-        self.open = None;
-        self.client.log_in_after(self.logins).await.map(|()| None)
+        self.stream = None;
+        self.client.refresh_token(self.logins).await.map(|()| None)
     }
 
-    async fn ask(&mut self) -> Result<Option<pb::WatchResponse>, Error> {
-        if self.open.is_none() {
+    async fn next_message(&mut self) -> Result<Option<pb::WatchResponse>, Error> {
+        if self.stream.is_none() {
             self.connect().await?;
         }
-        match &mut self.open {
+        match &mut self.stream {
             Some((_, stream)) => stream.next().await,
             None => Ok(None),
         }
     }
 
     /// Merges `response` with the preceding fragments. Returns `None` if more fragments follow.
-    fn joined(&mut self, mut response: pb::WatchResponse) -> Option<pb::WatchResponse> {
-        if let Some(mut begun) = self.begun.take().filter(|_| !response.canceled) {
-            begun.events.append(&mut response.events);
-            response.events = begun.events;
+    fn merge_fragments(&mut self, mut response: pb::WatchResponse) -> Option<pb::WatchResponse> {
+        if let Some(mut partial) = self.partial.take().filter(|_| !response.canceled) {
+            partial.events.append(&mut response.events);
+            response.events = partial.events;
         }
         if response.fragment {
-            self.begun = Some(response);
+            self.partial = Some(response);
             return None;
         }
         Some(response)
@@ -108,7 +108,7 @@ impl Watch {
 
     /// Requests a progress notification with the watch's current revision.
     pub async fn request_progress(&mut self) {
-        if let Some((sender, _)) = &self.open {
+        if let Some((sender, _)) = &self.stream {
             let union = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
             // Ignore send errors, because the receiving side reports a broken stream.
             drop(sender.send(pb::WatchRequest { request_union: Some(union) }).await);
@@ -120,16 +120,16 @@ impl Watch {
         let union = RequestUnion::CreateRequest(self.request.clone());
         // Cannot fail, because the channel is empty.
         drop(sender.try_send(pb::WatchRequest { request_union: Some(union) }));
-        self.begun = None;
-        self.logins = self.client.speaker.logins();
+        self.partial = None;
+        self.logins = self.client.token_source.logins();
         let stream = self.client.stream(METHOD, ReceiverStream::new(receiver)).await?;
-        self.open = Some((sender, stream.leaving(&self.client.namespace, Namespace::watched)));
+        self.stream = Some((sender, stream.with_namespace(&self.client.namespace, Namespace::unprefix_watch)));
         Ok(())
     }
 
     /// Advances the revision from which the watch resumes after a reconnect.
-    fn note(&mut self, response: &pb::WatchResponse) {
-        self.over = response.canceled;
+    fn record_progress(&mut self, response: &pb::WatchResponse) {
+        self.canceled = response.canceled;
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if let Some(last) = response.events.last().and_then(|event| event.kv.as_ref()) {
             self.request.start_revision = self.request.start_revision.max(last.mod_revision + 1);
@@ -140,6 +140,6 @@ impl Watch {
 }
 
 /// Returns whether a new stream may succeed after this error.
-fn may_pass(e: &Error) -> bool {
+fn is_transient(e: &Error) -> bool {
     matches!(e.code(), Some(Code::Unavailable | Code::Internal)) && !e.is(&api::Error::NoLeader)
 }

@@ -3,14 +3,14 @@
 use client::pb::etcdserverpb as pb;
 use client::pb::mvccpb::event::EventType;
 use client::{Client, Config, Mirror, SaveError};
-use oxetcd_tests::places::our_etcd;
+use oxetcd_tests::paths::oxetcd_binary;
 use oxetcd_tests::process::{Launch, Server};
 use oxetcd_tests::temp::TempDir;
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 
-async fn serve(folder: &TempDir) -> (Server, Client) {
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+async fn serve(dir: &TempDir) -> (Server, Client) {
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let config = Config { endpoints: vec![server.client_address()], ..Config::default() };
     let client = Client::connect(config).await.expect("connect to server");
     (server, client)
@@ -21,11 +21,11 @@ async fn put(client: &Client, key: String, value: String) -> i64 {
     client.put(request).await.expect("a put").header.expect("a header").revision
 }
 
-type Copy = BTreeMap<Vec<u8>, Vec<u8>>;
+type KvMap = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Copies all pages, running `between` after the first. Then applies changes up to the revision that `between` returned.
-async fn copied(mut mirror: Mirror, between: impl AsyncFnOnce() -> i64) -> Copy {
-    let mut copy = Copy::new();
+async fn run_mirror(mut mirror: Mirror, between: impl AsyncFnOnce() -> i64) -> KvMap {
+    let mut copy = KvMap::new();
     let mut between = Some(between);
     let mut last = 0;
     while let Some(page) = mirror.next_page().await.expect("a page") {
@@ -51,7 +51,7 @@ async fn copied(mut mirror: Mirror, between: impl AsyncFnOnce() -> i64) -> Copy 
     copy
 }
 
-async fn all(client: &Client, prefix: &'static str) -> Copy {
+async fn read_prefix(client: &Client, prefix: &'static str) -> KvMap {
     let range_end = client::prefix_end(prefix.as_bytes());
     let request = pb::RangeRequest { key: prefix.into(), range_end, ..Default::default() };
     let kvs = client.range(request).await.expect("a read").kvs;
@@ -59,15 +59,15 @@ async fn all(client: &Client, prefix: &'static str) -> Copy {
 }
 
 #[tokio::test]
-async fn a_mirror_misses_nothing_that_changes_while_it_is_copied() {
-    let folder = TempDir::new("client-mirror");
-    let (_server, client) = serve(&folder).await;
+async fn mirror_includes_changes_during_initial_copy() {
+    let dir = TempDir::new("client-mirror");
+    let (_server, client) = serve(&dir).await;
     for n in 0..350 {
         put(&client, format!("m/{n:03}"), "old".into()).await;
     }
     put(&client, "other".into(), "not copied".into()).await;
     let writer = client.clone();
-    let copy = copied(client.mirror("m/"), async move || {
+    let copy = run_mirror(client.mirror("m/"), async move || {
         // Write both keys that have been copied and keys that have not.
         for key in ["m/000", "m/200", "m/349", "m/zzz"] {
             put(&writer, key.into(), "new".into()).await;
@@ -79,11 +79,11 @@ async fn a_mirror_misses_nothing_that_changes_while_it_is_copied() {
     })
     .await;
     assert_eq!(copy.len(), 350 + 2 - 10);
-    assert_eq!(copy, all(&client, "m/").await);
+    assert_eq!(copy, read_prefix(&client, "m/").await);
 
     let from = put(&client, "m/before".into(), "not copied".into()).await;
     let last = put(&client, "m/behind".into(), "copied".into()).await;
-    let copy = copied(client.mirror_from("m/", from), async || unreachable!("there are no pages")).await;
+    let copy = run_mirror(client.mirror_from("m/", from), async || unreachable!("there are no pages")).await;
     assert!(copy.is_empty(), "mirror_from must not copy existing keys");
     let mut changes = client.mirror_from("m/", from).changes();
     let events = loop {
@@ -96,26 +96,26 @@ async fn a_mirror_misses_nothing_that_changes_while_it_is_copied() {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_saved_whole_or_not_at_all() {
-    let folder = TempDir::new("client-snapshot");
-    let (server, client) = serve(&folder).await;
+async fn snapshot_save_is_atomic() {
+    let dir = TempDir::new("client-snapshot");
+    let (server, client) = serve(&dir).await;
     put(&client, "key".into(), "value".repeat(1000)).await;
-    let file = folder.join("backup.db");
-    let member = client.only(&server.client_address());
+    let file = dir.join("backup.db");
+    let member = client.with_endpoint(&server.client_address());
     let saved = member.save_snapshot(&file).await.expect("a snapshot");
     let meta = std::fs::metadata(&file).unwrap();
     assert_eq!((meta.len(), saved.size % 512, saved.version.as_str()), (saved.size, 32, "3.7.0"));
     assert_eq!(meta.permissions().mode() & 0o777, 0o600);
 
-    let missing = member.save_snapshot(&folder.join("missing/backup.db")).await;
+    let missing = member.save_snapshot(&dir.join("missing/backup.db")).await;
     assert!(matches!(missing, Err(SaveError::Io(_))), "{missing:?}");
-    let size = |name: &str| std::fs::metadata(folder.join(name)).map(|meta| meta.len()).ok();
-    std::fs::create_dir(folder.join("taken")).unwrap();
-    let taken = member.save_snapshot(&folder.join("taken")).await;
+    let size = |name: &str| std::fs::metadata(dir.join(name)).map(|meta| meta.len()).ok();
+    std::fs::create_dir(dir.join("taken")).unwrap();
+    let taken = member.save_snapshot(&dir.join("taken")).await;
     assert!(matches!(taken, Err(SaveError::Io(_))) && size("taken.part").is_none(), "{taken:?}");
     server.kill();
-    let patient = member.with_timeout(std::time::Duration::from_millis(300));
-    let gone = patient.save_snapshot(&folder.join("backup.db")).await;
+    let with_timeout = member.with_timeout(std::time::Duration::from_millis(300));
+    let gone = with_timeout.save_snapshot(&dir.join("backup.db")).await;
     assert!(matches!(gone, Err(SaveError::Rpc(_))), "{gone:?}");
     assert_eq!(size("backup.db"), Some(saved.size), "a failed save must keep the old file");
     assert_eq!(size("backup.db.part"), None);

@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 
 /// The listener closes the first connection before the handshake and never responds on later ones. The deadline expires during the second attempt, so the error must describe the first.
 #[tokio::test]
-async fn a_deadline_amid_an_attempt_still_tells_why_the_one_before_failed() {
+async fn deadline_during_dial_reports_previous_dial_error() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to loopback");
     let port = listener.local_addr().expect("listener is bound").port();
     let server = tokio::spawn(async move {
@@ -18,10 +18,10 @@ async fn a_deadline_amid_an_attempt_still_tells_why_the_one_before_failed() {
             silent.push(listener.accept().await.expect("accept later connection"));
         }
     });
-    let told: Arc<Mutex<Vec<String>>> = Arc::default();
+    let errors: Arc<Mutex<Vec<String>>> = Arc::default();
     let observer: Observer = {
-        let told = told.clone();
-        Arc::new(move |attempt: &Attempt| told.lock().expect("lock is not poisoned").extend(attempt.error.clone()))
+        let errors = errors.clone();
+        Arc::new(move |attempt: &Attempt| errors.lock().expect("lock is not poisoned").extend(attempt.error.clone()))
     };
     let config = Config {
         endpoints: vec![format!("https://127.0.0.1:{port}")],
@@ -31,10 +31,10 @@ async fn a_deadline_amid_an_attempt_still_tells_why_the_one_before_failed() {
     };
     let client = Client::connect(config).await.expect("create client").with_timeout(Duration::from_millis(600));
     let range = Method { path: "/etcdserverpb.KV/Range", repeatable: true };
-    let answer: Result<pb::RangeResponse, _> = client.unary(range, pb::RangeRequest::default()).await;
+    let result: Result<pb::RangeResponse, _> = client.unary(range, pb::RangeRequest::default()).await;
     server.abort();
-    answer.expect_err("the call must fail");
-    let told = told.lock().expect("lock is not poisoned").clone();
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert!(told[0].contains("transport: authentication handshake failed: "), "{told:?}");
+    result.expect_err("the call must fail");
+    let errors = errors.lock().expect("lock is not poisoned").clone();
+    assert_eq!(errors.len(), 1, "{errors:?}");
+    assert!(errors[0].contains("transport: authentication handshake failed: "), "{errors:?}");
 }

@@ -5,8 +5,8 @@ mod fake;
 use client::pb::etcdserverpb as pb;
 use client::pb::mvccpb::{Event, KeyValue};
 use client::{Client, Code, Config, Error, Session};
-use fake::{Act, Fake};
-use oxetcd_tests::places::our_etcd;
+use fake::{Action, FakeServer};
+use oxetcd_tests::paths::oxetcd_binary;
 use oxetcd_tests::process::Launch;
 use oxetcd_tests::temp::TempDir;
 use prost::Message as _;
@@ -14,30 +14,30 @@ use std::time::{Duration, Instant};
 
 /// A partitioned lease holder gets no notification, so it must detect expiry locally.
 #[tokio::test]
-async fn who_hears_nothing_knows_when_his_lease_is_over() {
-    let fake = Fake::start(|(path, _), _| match path.as_str() {
+async fn session_expires_when_server_is_unresponsive() {
+    let fake = FakeServer::start(|(path, _), _| match path.as_str() {
         "/etcdserverpb.Lease/LeaseGrant" => {
-            Act::message(&pb::LeaseGrantResponse { id: 7, ttl: 3, ..Default::default() })
+            Action::message(&pb::LeaseGrantResponse { id: 7, ttl: 3, ..Default::default() })
         }
-        _ => Act::Hold,
+        _ => Action::Hang,
     });
     let fake = fake.await;
-    let begun = Instant::now();
+    let start = Instant::now();
     let session = Session::new(&fake.client().await, 3).await.expect("a session");
     tokio::time::timeout(Duration::from_secs(20), session.until_expired()).await.expect("session expires locally");
-    assert!(begun.elapsed() >= Duration::from_millis(2900), "{:?}", begun.elapsed());
+    assert!(start.elapsed() >= Duration::from_millis(2900), "{:?}", start.elapsed());
     assert!(fake.count("LeaseKeepAlive") > 1, "keep-alive must retry on a new stream");
 }
 
 /// A keep-alive stream may reach a learner. The client must then retry, because other members can renew the lease.
 #[tokio::test]
-async fn a_learner_ends_no_session() {
-    let fake = Fake::start(|(path, _), before| match (path.as_str(), before % 2) {
+async fn learner_rejection_does_not_expire_session() {
+    let fake = FakeServer::start(|(path, _), call_index| match (path.as_str(), call_index % 2) {
         ("/etcdserverpb.Lease/LeaseGrant", _) => {
-            Act::message(&pb::LeaseGrantResponse { id: 7, ttl: 3, ..Default::default() })
+            Action::message(&pb::LeaseGrantResponse { id: 7, ttl: 3, ..Default::default() })
         }
-        (_, 1) => Act::message(&pb::LeaseKeepAliveResponse { id: 7, ttl: 3, ..Default::default() }),
-        _ => Act::Refuse(api::Error::NotSupportedForLearner),
+        (_, 1) => Action::message(&pb::LeaseKeepAliveResponse { id: 7, ttl: 3, ..Default::default() }),
+        _ => Action::Reject(api::Error::NotSupportedForLearner),
     });
     let fake = fake.await;
     let session = Session::new(&fake.client().await, 3).await.expect("a session");
@@ -47,28 +47,28 @@ async fn a_learner_ends_no_session() {
 
 /// The client's deadline also applies to receiving stream messages.
 #[tokio::test]
-async fn a_stream_that_falls_silent_ends_with_the_clients_time() {
-    let fake = Fake::start(|_, _| Act::Begin(vec![pb::SnapshotResponse::default().encode_to_vec().into()])).await;
+async fn stalled_stream_fails_at_deadline() {
+    let fake = FakeServer::start(|_, _| Action::SendAndStall(vec![pb::SnapshotResponse::default().encode_to_vec().into()])).await;
     let client = fake.client().await.with_timeout(Duration::from_secs(1));
     let mut stream = client.snapshot().await.expect("open snapshot stream");
     assert_eq!(stream.next().await, Ok(Some(pb::SnapshotResponse::default())));
-    let silence = tokio::time::timeout(Duration::from_secs(20), stream.next()).await.expect("stream times out");
-    assert_eq!(silence, Err(Error::DeadlineExceeded));
+    let result = tokio::time::timeout(Duration::from_secs(20), stream.next()).await.expect("stream times out");
+    assert_eq!(result, Err(Error::DeadlineExceeded));
 }
 
 /// The events of one revision arrive in fragments, and the stream breaks between two of them.
 #[tokio::test]
-async fn a_watch_that_breaks_amid_a_revision_misses_nothing() {
+async fn watch_broken_between_fragments_loses_no_events() {
     let event = |key: &'static str| Event {
         kv: Some(KeyValue { key: key.into(), mod_revision: 5, ..Default::default() }),
         ..Default::default()
     };
-    let answer =
+    let make_response =
         move |fragment: bool, key| pb::WatchResponse { fragment, events: vec![event(key)], ..Default::default() };
-    let fake = Fake::start(move |_, before| match before {
-        0 => Act::Answer(vec![answer(true, "a").encode_to_vec().into()], Code::Unavailable),
-        _ => Act::Answer(
-            vec![answer(true, "a").encode_to_vec().into(), answer(false, "b").encode_to_vec().into()],
+    let fake = FakeServer::start(move |_, call_index| match call_index {
+        0 => Action::Respond(vec![make_response(true, "a").encode_to_vec().into()], Code::Unavailable),
+        _ => Action::Respond(
+            vec![make_response(true, "a").encode_to_vec().into(), make_response(false, "b").encode_to_vec().into()],
             Code::Ok,
         ),
     });
@@ -89,19 +89,19 @@ async fn a_watch_that_breaks_amid_a_revision_misses_nothing() {
 
 /// The client needs a new token when auth is enabled, and again after a restart, because members keep tokens in memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_a_password_logs_in_again_when_it_is_needed() {
-    let folder = TempDir::new("client-logins");
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
+async fn client_with_password_refreshes_token() {
+    let dir = TempDir::new("client-logins");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
     let server = launch.start();
     let config = Config { endpoints: vec![server.client_address()], ..Config::default() };
-    let anybody = Client::connect(config.clone()).await.expect("connect to server");
+    let anonymous = Client::connect(config.clone()).await.expect("connect to server");
     let user = Some(("root".to_owned(), "secret".to_owned()));
     let client = Client::connect(Config { user, ..config }).await.expect("connect while auth is disabled");
     let add = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
-    anybody.user_add(add).await.expect("a user");
+    anonymous.user_add(add).await.expect("a user");
     let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
-    anybody.user_grant_role(grant).await.expect("a role");
-    anybody.auth_enable(pb::AuthEnableRequest {}).await.expect("enable auth");
+    anonymous.user_grant_role(grant).await.expect("a role");
+    anonymous.auth_enable(pb::AuthEnableRequest {}).await.expect("enable auth");
 
     let put = |key: &'static str| client.put(pb::PutRequest { key: key.into(), ..Default::default() });
     put("a").await.expect("put succeeds after automatic login");
@@ -115,7 +115,7 @@ async fn who_has_a_password_logs_in_again_when_it_is_needed() {
     let _server = launch.start();
     let seen = async {
         loop {
-            let response = watch.next().await.expect("it goes on").expect("it is not over");
+            let response = watch.next().await.expect("watch resumes").expect("watch is open");
             assert!(!response.canceled, "{response:?}");
             if let Some(kv) = response.events.into_iter().find_map(|event| event.kv) {
                 return kv.key;

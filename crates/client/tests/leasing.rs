@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use client::pb::etcdserverpb as pb;
 use client::{Client, Code, Config, Leasing, Limits};
-use oxetcd_tests::places::{Reference, our_etcd};
+use oxetcd_tests::paths::{Reference, oxetcd_binary};
 use oxetcd_tests::process::{Launch, Proxy, Server};
 use oxetcd_tests::temp::TempDir;
 use pb::request_op::Request as Op;
@@ -18,10 +18,10 @@ const PREFIX: &str = "leases/";
 /// Lease TTL in seconds, longer than any test runs.
 const TTL: i64 = 600;
 /// Timeout for requests that are expected to get no response.
-const SHORTLY: Duration = Duration::from_millis(300);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
-struct Stage {
-    _folder: TempDir,
+struct Fixture {
+    _dir: TempDir,
     server: Server,
     client: Client,
 }
@@ -30,12 +30,12 @@ async fn client_of(endpoint: String) -> Client {
     Client::connect(Config { endpoints: vec![endpoint], ..Config::default() }).await.expect("an endpoint")
 }
 
-impl Stage {
-    async fn new(label: &str) -> Stage {
-        let folder = TempDir::new(label);
-        let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+impl Fixture {
+    async fn new(label: &str) -> Fixture {
+        let dir = TempDir::new(label);
+        let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
         let client = client_of(server.client_address()).await;
-        Stage { _folder: folder, server, client }
+        Fixture { _dir: dir, server, client }
     }
 
     async fn leasing(&self) -> Leasing {
@@ -44,9 +44,9 @@ impl Stage {
     }
 
     /// Reads a key while the server is paused. Returns `None` if the key is not cached.
-    async fn kept(&self, leasing: &Leasing, key: &str) -> Option<Option<Bytes>> {
+    async fn cached(&self, leasing: &Leasing, key: &str) -> Option<Option<Bytes>> {
         self.server.pause();
-        let outcome = tokio::time::timeout(SHORTLY, read(leasing, key)).await.ok();
+        let outcome = tokio::time::timeout(SHORT_TIMEOUT, read(leasing, key)).await.ok();
         self.server.signal(Signal::CONT);
         outcome
     }
@@ -73,38 +73,38 @@ async fn write(leasing: &Leasing, key: &str, value: &str) -> pb::PutResponse {
 }
 
 #[tokio::test]
-async fn what_is_owned_is_read_without_asking_and_given_to_who_writes() {
-    let stage = Stage::new("leasing-one").await;
-    let (one, other) = (stage.leasing().await, stage.leasing().await);
+async fn owned_key_is_cached_until_another_client_writes() {
+    let fixture = Fixture::new("leasing-one").await;
+    let (one, other) = (fixture.leasing().await, fixture.leasing().await);
     write(&one, "a", "1").await;
-    assert_eq!(stage.kept(&one, "a").await, None, "a write must not acquire the key");
+    assert_eq!(fixture.cached(&one, "a").await, None, "a write must not acquire the key");
     assert_eq!(read(&one, "a").await.unwrap(), "1");
-    assert_eq!(stage.leased().await, ["leases/a"]);
-    assert_eq!(stage.kept(&one, "a").await.flatten().unwrap(), "1");
+    assert_eq!(fixture.leased().await, ["leases/a"]);
+    assert_eq!(fixture.cached(&one, "a").await.flatten().unwrap(), "1");
     // A key owned by another client is read from the server.
     assert_eq!(read(&other, "a").await.unwrap(), "1");
-    assert_eq!(stage.kept(&other, "a").await, None);
+    assert_eq!(fixture.cached(&other, "a").await, None);
     // The owner's own write updates its cache, including the revisions.
     write(&one, "a", "2").await;
-    assert_eq!(stage.kept(&one, "a").await.flatten().unwrap(), "2");
-    let kept = one.range(get("a")).await.unwrap().kvs;
-    assert_eq!(kept, stage.client.range(get("a")).await.unwrap().kvs);
+    assert_eq!(fixture.cached(&one, "a").await.flatten().unwrap(), "2");
+    let cached = one.range(get("a")).await.unwrap().kvs;
+    assert_eq!(cached, fixture.client.range(get("a")).await.unwrap().kvs);
     // Another client's write revokes the ownership.
     write(&other, "a", "3").await;
-    assert_eq!(stage.leased().await, Vec::<Bytes>::new());
+    assert_eq!(fixture.leased().await, Vec::<Bytes>::new());
     assert_eq!(read(&one, "a").await.unwrap(), "3");
     // The absence of a key is cached too.
     assert_eq!(read(&one, "none").await, None);
-    assert_eq!(stage.kept(&one, "none").await, Some(None));
+    assert_eq!(fixture.cached(&one, "none").await, Some(None));
     write(&other, "none", "now").await;
     assert_eq!(read(&one, "none").await.unwrap(), "now");
     one.close().await.expect("revoke session lease");
 }
 
 #[tokio::test]
-async fn deletions_and_transactions_are_known() {
-    let stage = Stage::new("leasing-txn").await;
-    let (one, other) = (stage.leasing().await, stage.leasing().await);
+async fn deletes_and_txns_keep_caches_consistent() {
+    let fixture = Fixture::new("leasing-txn").await;
+    let (one, other) = (fixture.leasing().await, fixture.leasing().await);
     let range = |key: &'static str, end: &'static str| pb::DeleteRangeRequest {
         key: key.into(),
         range_end: end.into(),
@@ -115,7 +115,7 @@ async fn deletions_and_transactions_are_known() {
         assert_eq!(read(if key == "c" { &other } else { &one }, key).await.unwrap(), "1");
     }
     assert_eq!(one.delete_range(range("a", "")).await.unwrap().deleted, 1);
-    assert_eq!(stage.kept(&one, "a").await, Some(None));
+    assert_eq!(fixture.cached(&one, "a").await, Some(None));
     // One of the range's keys is owned elsewhere.
     assert_eq!(one.delete_range(range("a", "\0")).await.unwrap().deleted, 2);
     assert_eq!((read(&one, "b").await, read(&other, "c").await), (None, None));
@@ -126,77 +126,77 @@ async fn deletions_and_transactions_are_known() {
     };
     assert_eq!(read(&other, "y").await, None);
     let success = vec![put("x", "1"), put("y", "2"), op(Op::RequestRange(get("x")))];
-    let done = one.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
-    assert_eq!((done.succeeded, done.responses.len()), (true, 3));
+    let response = one.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
+    assert_eq!((response.succeeded, response.responses.len()), (true, 3));
     assert_eq!((read(&one, "x").await.unwrap(), read(&other, "y").await.unwrap()), ("1".into(), "2".into()));
     // A transaction that reads only owned keys does not contact the server.
-    let looks = pb::TxnRequest { success: vec![op(Op::RequestRange(get("x")))], ..Default::default() };
-    stage.server.pause();
-    let done = tokio::time::timeout(SHORTLY, one.txn(looks)).await;
-    stage.server.signal(Signal::CONT);
-    assert_eq!(done.expect("txn is served from the cache").unwrap().responses.len(), 1);
+    let read_only = pb::TxnRequest { success: vec![op(Op::RequestRange(get("x")))], ..Default::default() };
+    fixture.server.pause();
+    let response = tokio::time::timeout(SHORT_TIMEOUT, one.txn(read_only)).await;
+    fixture.server.signal(Signal::CONT);
+    assert_eq!(response.expect("txn is served from the cache").unwrap().responses.len(), 1);
 }
 
 #[tokio::test]
-async fn what_may_vanish_by_itself_is_not_kept() {
-    let stage = Stage::new("leasing-lease").await;
-    let one = stage.leasing().await;
+async fn keys_with_leases_are_not_cached() {
+    let fixture = Fixture::new("leasing-lease").await;
+    let one = fixture.leasing().await;
     assert_eq!(read(&one, "a").await, None);
-    let lease = stage.client.lease_grant(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
+    let lease = fixture.client.lease_grant(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
     let request = pb::PutRequest { key: "a".into(), value: "1".into(), lease, ..Default::default() };
     one.put(request).await.unwrap();
     assert_eq!(read(&one, "a").await.unwrap(), "1");
-    assert_eq!(stage.kept(&one, "a").await, None);
-    stage.client.lease_revoke(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
+    assert_eq!(fixture.cached(&one, "a").await, None);
+    fixture.client.lease_revoke(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
     assert_eq!(read(&one, "a").await, None);
 }
 
 #[tokio::test]
-async fn a_session_that_ends_keeps_nothing_and_another_begins() {
-    let stage = Stage::new("leasing-session").await;
-    let one = stage.leasing().await;
+async fn lost_session_is_replaced() {
+    let fixture = Fixture::new("leasing-session").await;
+    let one = fixture.leasing().await;
     write(&one, "a", "1").await;
     assert_eq!(read(&one, "a").await.unwrap(), "1");
-    let owner = || async { stage.client.range(get("leases/a")).await.unwrap().kvs.pop().map_or(0, |kv| kv.lease) };
+    let owner = || async { fixture.client.range(get("leases/a")).await.unwrap().kvs.pop().map_or(0, |kv| kv.lease) };
     let first = owner().await;
     assert_ne!(first, 0);
-    stage.client.lease_revoke(pb::LeaseRevokeRequest { id: first }).await.unwrap();
+    fixture.client.lease_revoke(pb::LeaseRevokeRequest { id: first }).await.unwrap();
     // A read reacquires the key once the client has a new session.
     while [0, first].contains(&owner().await) {
         assert_eq!(read(&one, "a").await.unwrap(), "1");
     }
-    assert_eq!(stage.kept(&one, "a").await.flatten().unwrap(), "1");
+    assert_eq!(fixture.cached(&one, "a").await.flatten().unwrap(), "1");
 }
 
 #[tokio::test]
-async fn what_is_too_much_is_given_back() {
-    let stage = Stage::new("leasing-limits").await;
+async fn keys_beyond_limit_are_released() {
+    let fixture = Fixture::new("leasing-limits").await;
     let limits = Limits { keys: 2, ..Limits::default() };
-    let one = Leasing::join(&stage.client, PREFIX, TTL, limits).await.unwrap();
+    let one = Leasing::join(&fixture.client, PREFIX, TTL, limits).await.unwrap();
     for key in ["a", "b", "c"] {
         read(&one, key).await;
     }
-    while stage.leased().await.len() > 2 {
+    while fixture.leased().await.len() > 2 {
         tokio::task::yield_now().await;
     }
-    assert_eq!(stage.leased().await, ["leases/b", "leases/c"]);
+    assert_eq!(fixture.leased().await, ["leases/b", "leases/c"]);
 }
 
 #[tokio::test]
-async fn a_write_waits_for_an_owner_no_longer_than_it_may() {
-    let stage = Stage::new("leasing-wait").await;
+async fn write_waiting_for_owner_respects_deadline() {
+    let fixture = Fixture::new("leasing-wait").await;
     // Simulate an unresponsive owner with a leasing key that no client watches.
-    let lease = stage.client.lease_grant(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
+    let lease = fixture.client.lease_grant(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
     let owned = pb::PutRequest { key: "leases/a".into(), lease, ..Default::default() };
-    stage.client.put(owned).await.unwrap();
-    let one = stage.leasing().await;
-    let hurried = one.with(stage.client.with_timeout(SHORTLY));
+    fixture.client.put(owned).await.unwrap();
+    let one = fixture.leasing().await;
+    let with_timeout = one.with_client(fixture.client.with_timeout(SHORT_TIMEOUT));
     let put = || pb::PutRequest { key: "a".into(), value: "1".into(), ..Default::default() };
     // Check only the code, because the message depends on whether the client or the server times out first.
-    assert_eq!(hurried.put(put()).await.unwrap_err().code(), Some(Code::DeadlineExceeded));
-    assert_eq!(stage.client.range(get("leases/a")).await.unwrap().kvs[0].value, "REVOKE");
+    assert_eq!(with_timeout.put(put()).await.unwrap_err().code(), Some(Code::DeadlineExceeded));
+    assert_eq!(fixture.client.range(get("leases/a")).await.unwrap().kvs[0].value, "REVOKE");
     assert_eq!(read(&one, "a").await, None, "nothing was written");
-    stage.client.lease_revoke(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
+    fixture.client.lease_revoke(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
     one.put(put()).await.unwrap();
     assert_eq!(read(&one, "a").await.unwrap(), "1");
 }
@@ -204,11 +204,11 @@ async fn a_write_waits_for_an_owner_no_longer_than_it_may() {
 /// A read that starts after an acknowledged write sees that write or a later one, regardless of which client owns the key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_are_linearizable_while_owners_change() {
-    let stage = Stage::new("leasing-linear").await;
+    let fixture = Fixture::new("leasing-linear").await;
     let written = Arc::new(AtomicU64::new(0));
     let mut clients = Vec::new();
     for _ in 0..3 {
-        clients.push(stage.leasing().await);
+        clients.push(fixture.leasing().await);
     }
     let numbers = Arc::new(tokio::sync::Mutex::new(0_u64));
     let mut tasks = Vec::new();
@@ -257,39 +257,39 @@ async fn reads_are_linearizable_while_owners_change() {
 
 /// Go's leasing proxy uses the same protocol, so each side can revoke the other's keys.
 #[tokio::test]
-async fn gos_leasing_proxy_and_ours_respect_each_other() {
+async fn interoperates_with_go_leasing_proxy() {
     let Some(reference) = Reference::find() else { return };
-    let stage = Stage::new("leasing-go").await;
-    let endpoints = format!("--endpoints={}", stage.server.client_address());
+    let fixture = Fixture::new("leasing-go").await;
+    let endpoints = format!("--endpoints={}", fixture.server.client_address());
     let flags = [endpoints.as_str(), "--experimental-leasing-prefix=leases/"];
     let go = Proxy::start(&reference.program("3.7", "etcd"), "grpc-proxy", &flags, "started gRPC proxy");
-    let theirs = client_of(go.address().to_owned()).await;
-    let one = stage.leasing().await;
+    let go_client = client_of(go.address().to_owned()).await;
+    let one = fixture.leasing().await;
     write(&one, "a", "1").await;
     assert_eq!(read(&one, "a").await.unwrap(), "1");
     let put = |value: &'static str| pb::PutRequest { key: "a".into(), value: value.into(), ..Default::default() };
-    theirs.put(put("theirs")).await.expect("the Rust client releases the key");
+    go_client.put(put("theirs")).await.expect("the Rust client releases the key");
     assert_eq!(read(&one, "a").await.unwrap(), "theirs");
     // A write to a key that the Go proxy owns waits for its release, and the proxy's next read sees the write.
-    theirs.range(get("b")).await.expect("the Go proxy acquires the key");
-    assert_eq!(stage.leased().await, ["leases/b"]);
+    go_client.range(get("b")).await.expect("the Go proxy acquires the key");
+    assert_eq!(fixture.leased().await, ["leases/b"]);
     write(&one, "b", "ours").await;
-    assert_eq!(theirs.range(get("b")).await.unwrap().kvs[0].value, "ours");
+    assert_eq!(go_client.range(get("b")).await.unwrap().kvs[0].value, "ours");
 }
 
 #[tokio::test]
-async fn keys_of_a_namespace_are_owned_in_it() {
-    let mut stage = Stage::new("leasing-namespace").await;
-    let everybody = stage.leasing().await;
-    stage.client = stage.client.namespaced("team/");
-    let one = Leasing::join(&stage.client, PREFIX, TTL, Limits::default()).await.unwrap();
-    let other = Leasing::join(&stage.client, PREFIX, TTL, Limits::default()).await.unwrap();
-    write(&everybody, "a", "outside").await;
+async fn leasing_is_scoped_to_namespace() {
+    let mut fixture = Fixture::new("leasing-namespace").await;
+    let unprefixed = fixture.leasing().await;
+    fixture.client = fixture.client.namespaced("team/");
+    let one = Leasing::join(&fixture.client, PREFIX, TTL, Limits::default()).await.unwrap();
+    let other = Leasing::join(&fixture.client, PREFIX, TTL, Limits::default()).await.unwrap();
+    write(&unprefixed, "a", "outside").await;
     write(&one, "a", "1").await;
     assert_eq!(read(&one, "a").await.unwrap(), "1");
-    assert_eq!(stage.kept(&one, "a").await.flatten().unwrap(), "1");
-    assert_eq!(stage.leased().await, ["leases/a"]);
+    assert_eq!(fixture.cached(&one, "a").await.flatten().unwrap(), "1");
+    assert_eq!(fixture.leased().await, ["leases/a"]);
     write(&other, "a", "2").await;
     assert_eq!(read(&one, "a").await.unwrap(), "2");
-    assert_eq!(read(&everybody, "a").await.unwrap(), "outside");
+    assert_eq!(read(&unprefixed, "a").await.unwrap(), "outside");
 }

@@ -3,34 +3,34 @@
 use bytes::Bytes;
 use client::pb::etcdserverpb as pb;
 use client::{Client, Config, Election, Error, Mutex, Session};
-use oxetcd_tests::places::our_etcd;
+use oxetcd_tests::paths::oxetcd_binary;
 use oxetcd_tests::process::{Launch, Server};
 use oxetcd_tests::temp::TempDir;
 
 async fn serve(label: &str) -> (TempDir, Server, Client) {
-    let folder = TempDir::new(label);
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let dir = TempDir::new(label);
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let config = Config { endpoints: vec![server.client_address()], ..Config::default() };
     let client = Client::connect(config).await.expect("connect to server");
-    (folder, server, client)
+    (dir, server, client)
 }
 
 /// Returns the number of sessions queued for `name`, including the holder.
-async fn waiting(client: &Client, name: &str) -> i64 {
+async fn queue_len(client: &Client, name: &str) -> i64 {
     let key = Bytes::from(format!("{name}/"));
     let range_end = client::prefix_end(&key);
     let request = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
     client.range(request).await.expect("a count").count
 }
 
-async fn wait_until_waiting(client: &Client, name: &str, count: i64) {
-    while waiting(client, name).await != count {
+async fn wait_for_queue_len(client: &Client, name: &str, count: i64) {
+    while queue_len(client, name).await != count {
         tokio::task::yield_now().await;
     }
 }
 
 /// Writes the key `mark` if the lock is held, and returns whether it did.
-async fn mark(client: &Client, mutex: &Mutex<'_>) -> bool {
+async fn guarded_put(client: &Client, mutex: &Mutex<'_>) -> bool {
     let put = pb::PutRequest { key: "mark".into(), ..Default::default() };
     let put = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
     let request = pb::TxnRequest { compare: vec![mutex.is_owner()], success: vec![put], failure: Vec::new() };
@@ -38,26 +38,26 @@ async fn mark(client: &Client, mutex: &Mutex<'_>) -> bool {
 }
 
 #[tokio::test]
-async fn a_lock_is_taken_at_once_or_not_at_all() {
-    let (_folder, _server, client) = serve("try-lock").await;
+async fn try_lock_does_not_wait() {
+    let (_dir, _server, client) = serve("try-lock").await;
     let (one, two) = (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
     let (first, second) = (Mutex::new(&one, "l"), Mutex::new(&two, "l"));
-    assert!(!mark(&client, &first).await, "the lock is not held yet");
+    assert!(!guarded_put(&client, &first).await, "the lock is not held yet");
     assert!(first.try_lock().await.unwrap().is_some());
     assert_eq!(second.try_lock().await.unwrap(), None);
-    assert_eq!(waiting(&client, "l").await, 1, "a failed try_lock must leave the queue");
-    assert!(mark(&client, &first).await && !mark(&client, &second).await);
+    assert_eq!(queue_len(&client, "l").await, 1, "a failed try_lock must leave the queue");
+    assert!(guarded_put(&client, &first).await && !guarded_put(&client, &second).await);
     first.unlock().await.unwrap();
-    assert!(!mark(&client, &first).await);
+    assert!(!guarded_put(&client, &first).await);
     assert!(second.try_lock().await.unwrap().is_some());
-    assert!(mark(&client, &second).await);
+    assert!(guarded_put(&client, &second).await);
     two.close().await.unwrap();
-    assert!(!mark(&client, &second).await, "closing the session must release the lock");
+    assert!(!guarded_put(&client, &second).await, "closing the session must release the lock");
 }
 
 #[tokio::test]
-async fn whose_session_ends_while_he_waits_gets_nothing() {
-    let (_folder, _server, client) = serve("lock-expires").await;
+async fn waiter_fails_when_its_session_ends() {
+    let (_dir, _server, client) = serve("lock-expires").await;
     let (holder, waiter) = (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
     let (held, wanted) = (Mutex::new(&holder, "l"), Mutex::new(&waiter, "l"));
     let (leader, rival) = (Election::new(&holder, "e"), Election::new(&waiter, "e"));
@@ -65,21 +65,21 @@ async fn whose_session_ends_while_he_waits_gets_nothing() {
     leader.campaign("one".into()).await.unwrap();
     let waits = async { tokio::join!(wanted.lock(), rival.campaign("two".into())) };
     let ends = async {
-        wait_until_waiting(&client, "l", 2).await;
-        wait_until_waiting(&client, "e", 2).await;
+        wait_for_queue_len(&client, "l", 2).await;
+        wait_for_queue_len(&client, "e", 2).await;
         waiter.close().await.unwrap();
         held.unlock().await.unwrap();
         leader.resign().await.unwrap();
     };
     let (waited, ()) = tokio::join!(waits, ends);
     assert_eq!(waited, (Err(Error::SessionExpired), Err(Error::NotLeader)));
-    assert!(!mark(&client, &wanted).await);
-    assert_eq!((waiting(&client, "l").await, waiting(&client, "e").await), (0, 0));
+    assert!(!guarded_put(&client, &wanted).await);
+    assert_eq!((queue_len(&client, "l").await, queue_len(&client, "e").await), (0, 0));
 }
 
 #[tokio::test]
 async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
-    let (_folder, _server, client) = serve("lock-deleted").await;
+    let (_dir, _server, client) = serve("lock-deleted").await;
     let (holder, waiter) = (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
     let (held, wanted) = (Mutex::new(&holder, "l"), Mutex::new(&waiter, "l"));
     let (leader, rival) = (Election::new(&holder, "e"), Election::new(&waiter, "e"));
@@ -88,7 +88,7 @@ async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
     let waits = async { tokio::join!(wanted.lock(), rival.campaign("two".into())) };
     let recreate = async {
         for (name, key) in [("l", wanted.key()), ("e", rival.key())] {
-            wait_until_waiting(&client, name, 2).await;
+            wait_for_queue_len(&client, name, 2).await;
             client.delete_range(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() }).await.unwrap();
             client.put(pb::PutRequest { key, lease: waiter.lease(), ..Default::default() }).await.unwrap();
         }
@@ -96,12 +96,12 @@ async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
     let both = tokio::time::timeout(std::time::Duration::from_secs(120), async { tokio::join!(waits, recreate) });
     let (waited, ()) = both.await.expect("the waiters fail while the lock is still held");
     assert_eq!(waited, (Err(Error::SessionExpired), Err(Error::NotLeader)));
-    assert_eq!((waiting(&client, "l").await, waiting(&client, "e").await), (2, 2), "the recreated keys must not be deleted");
+    assert_eq!((queue_len(&client, "l").await, queue_len(&client, "e").await), (2, 2), "the recreated keys must not be deleted");
 }
 
 #[tokio::test]
-async fn who_leads_may_propose_something_else() {
-    let (_folder, _server, client) = serve("proclaim").await;
+async fn only_leader_can_proclaim() {
+    let (_dir, _server, client) = serve("proclaim").await;
     let (one, two) = (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
     let (first, second) = (Election::new(&one, "e"), Election::new(&two, "e"));
     assert_eq!(Election::leader(&client, "e").await, Err(Error::NoLeader));
@@ -112,7 +112,7 @@ async fn who_leads_may_propose_something_else() {
     assert_eq!((leader.key, &*leader.value), (first.key(), &b"uno"[..]));
     let campaign = second.campaign("two".into());
     let resign = async {
-        wait_until_waiting(&client, "e", 2).await;
+        wait_for_queue_len(&client, "e", 2).await;
         assert_eq!(second.proclaim("early".into()).await, Err(Error::NotLeader));
         first.resign().await.unwrap();
     };
@@ -126,13 +126,13 @@ async fn who_leads_may_propose_something_else() {
 
 /// A waiter's watch resumes from an old revision after a reconnect. The waiter must keep its queue position even if that revision was compacted.
 #[tokio::test]
-async fn a_compaction_and_a_restart_cost_nobody_his_place() {
-    let (_folder, server, client) = serve("lock-compacted").await;
+async fn waiter_survives_compaction_and_restart() {
+    let (_dir, server, client) = serve("lock-compacted").await;
     let (holder, waiter) = (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
     let (held, wanted) = (Mutex::new(&holder, "l"), Mutex::new(&waiter, "l"));
     held.lock().await.unwrap();
-    let goes_on = async {
-        wait_until_waiting(&client, "l", 2).await;
+    let disrupt = async {
+        wait_for_queue_len(&client, "l", 2).await;
         let put = || client.put(pb::PutRequest { key: "a".into(), ..Default::default() });
         for _ in 0..2 {
             put().await.unwrap();
@@ -141,41 +141,41 @@ async fn a_compaction_and_a_restart_cost_nobody_his_place() {
         client.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
         let launch = server.launch().clone();
         server.kill();
-        let server = launch.try_start().unwrap_or_else(|refusal| panic!("{refusal}"));
+        let server = launch.try_start().unwrap_or_else(|error| panic!("{error}"));
         // The first put may fail on the old, broken connection.
         while put().await.is_err() {}
         held.unlock().await.unwrap();
         server
     };
-    let (locked, _server) = tokio::join!(wanted.lock(), goes_on);
+    let (locked, _server) = tokio::join!(wanted.lock(), disrupt);
     assert!(locked.is_ok(), "{locked:?}");
 }
 
 #[tokio::test]
-async fn a_client_of_a_namespace_has_locks_and_lists_of_its_own() {
-    let (_folder, _server, client) = serve("namespaces").await;
+async fn namespaces_isolate_locks_ranges_and_watches() {
+    let (_dir, _server, client) = serve("namespaces").await;
     let (red, blue) = (client.namespaced("red/"), client.namespaced("teams/").namespaced("blue/"));
     let (one, two) = (Session::new(&red, 600).await.unwrap(), Session::new(&blue, 600).await.unwrap());
     let (first, second) = (Mutex::new(&one, "l"), Mutex::new(&two, "l"));
     assert!(first.try_lock().await.unwrap().is_some() && second.try_lock().await.unwrap().is_some());
-    assert!(mark(&red, &first).await && mark(&blue, &second).await);
-    assert_eq!((waiting(&client, "red/l").await, waiting(&client, "teams/blue/l").await), (1, 1));
+    assert!(guarded_put(&red, &first).await && guarded_put(&blue, &second).await);
+    assert_eq!((queue_len(&client, "red/l").await, queue_len(&client, "teams/blue/l").await), (1, 1));
     let attached = pb::LeaseTimeToLiveRequest { id: two.lease(), keys: true };
     assert_eq!(blue.lease_time_to_live(attached).await.unwrap().keys, [second.key()]);
 
     let everything = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    let mut pieces = blue.range_stream(everything).await.unwrap();
+    let mut chunks = blue.range_stream(everything).await.unwrap();
     let mut keys = Vec::new();
-    while let Some(piece) = pieces.next().await.unwrap() {
-        keys.extend(piece.range_response.into_iter().flat_map(|piece| piece.kvs).map(|kv| kv.key));
+    while let Some(chunk) = chunks.next().await.unwrap() {
+        keys.extend(chunk.range_response.into_iter().flat_map(|chunk| chunk.kvs).map(|kv| kv.key));
     }
     assert_eq!(keys, [second.key(), "mark".into()]);
     let mut watch =
         blue.watch(pb::WatchCreateRequest { range_end: "\0".into(), start_revision: 1, ..Default::default() });
     let mut seen = Vec::new();
     while seen.len() < keys.len() {
-        let told = watch.next().await.unwrap().expect("watch is open");
-        seen.extend(told.events.into_iter().flat_map(|event| event.kv).map(|kv| kv.key));
+        let response = watch.next().await.unwrap().expect("watch is open");
+        seen.extend(response.events.into_iter().flat_map(|event| event.kv).map(|kv| kv.key));
     }
     assert_eq!(seen, keys);
 }

@@ -4,16 +4,16 @@ mod fake;
 
 use client::pb::etcdserverpb as pb;
 use client::{Client, Code, Config, Error};
-use fake::{Act, Fake};
-use oxetcd_tests::places::our_etcd;
+use fake::{Action, FakeServer};
+use oxetcd_tests::paths::oxetcd_binary;
 use oxetcd_tests::process::Launch;
 use oxetcd_tests::temp::TempDir;
 use std::time::Duration;
 
 /// A write must not be retried, because the server may have applied it before it disconnected.
 #[tokio::test]
-async fn a_write_is_sent_once() {
-    let fake = Fake::start(|_, _| Act::Vanish).await;
+async fn write_is_not_retried_after_disconnect() {
+    let fake = FakeServer::start(|_, _| Action::Disconnect).await;
     let client = fake.client().await.with_timeout(Duration::from_secs(20));
     let raise = pb::AlarmRequest { action: pb::alarm_request::AlarmAction::Activate as i32, ..Default::default() };
     let outcomes = [
@@ -35,14 +35,14 @@ async fn a_write_is_sent_once() {
 }
 
 #[tokio::test]
-async fn a_read_is_sent_until_it_is_answered() {
-    let fake = Fake::start(|_, before| match before {
-        0..5 => Act::Vanish,
-        _ => Act::message(&pb::RangeResponse { count: 7, ..Default::default() }),
+async fn read_is_retried_after_disconnect() {
+    let fake = FakeServer::start(|_, call_index| match call_index {
+        0..5 => Action::Disconnect,
+        _ => Action::message(&pb::RangeResponse { count: 7, ..Default::default() }),
     });
     let fake = fake.await;
     let client = fake.client().await.with_timeout(Duration::from_secs(20));
-    assert_eq!(client.range(pb::RangeRequest::default()).await.map(|answer| answer.count), Ok(7));
+    assert_eq!(client.range(pb::RangeRequest::default()).await.map(|response| response.count), Ok(7));
     assert_eq!(fake.count("Range"), 6);
     // Listing alarms has no side effects, so it counts as a read.
     client.alarm(pb::AlarmRequest::default()).await.expect("list alarms");
@@ -50,10 +50,10 @@ async fn a_read_is_sent_until_it_is_answered() {
 
 /// A member that is shutting down finishes its calls but accepts no new ones. A write sent then must be retried on a new connection.
 #[tokio::test]
-async fn a_write_that_was_not_taken_up_is_sent_again() {
-    let fake = Fake::start(|(path, _), _| match path.as_str() {
-        "/etcdserverpb.Maintenance/Snapshot" => Act::GoAway,
-        _ => Act::message(&pb::PutResponse::default()),
+async fn unprocessed_write_is_retried_after_goaway() {
+    let fake = FakeServer::start(|(path, _), _| match path.as_str() {
+        "/etcdserverpb.Maintenance/Snapshot" => Action::GoAway,
+        _ => Action::message(&pb::PutResponse::default()),
     });
     let fake = fake.await;
     let client = fake.client().await;
@@ -61,7 +61,7 @@ async fn a_write_that_was_not_taken_up_is_sent_again() {
         let client = client.clone();
         async move { client.snapshot().await.map(drop) }
     });
-    fake.asked("Snapshot").await;
+    fake.wait_for_call("Snapshot").await;
     for _ in 0..20 {
         client.put(pb::PutRequest::default()).await.expect("a put");
     }
@@ -71,31 +71,31 @@ async fn a_write_that_was_not_taken_up_is_sent_again() {
 
 #[tokio::test]
 async fn a_write_that_fails_with_no_leader_is_not_retried() {
-    let fake = Fake::start(|_, _| Act::Refuse(api::Error::NoLeader)).await;
+    let fake = FakeServer::start(|_, _| Action::Reject(api::Error::NoLeader)).await;
     let client = fake.client().await.with_timeout(Duration::from_secs(60));
-    assert_eq!(client.put(pb::PutRequest::default()).await, Err(Error::of(&api::Error::NoLeader)));
+    assert_eq!(client.put(pb::PutRequest::default()).await, Err(Error::from_server_error(&api::Error::NoLeader)));
     assert_eq!(fake.count("Put"), 1);
 }
 
 #[tokio::test]
 async fn a_write_that_reaches_a_learner_goes_to_the_next_endpoint() {
-    let learner = Fake::start(|_, _| Act::Refuse(api::Error::NotSupportedForLearner)).await;
-    let voter = Fake::start(|_, _| Act::message(&pb::PutResponse::default())).await;
+    let learner = FakeServer::start(|_, _| Action::Reject(api::Error::NotSupportedForLearner)).await;
+    let voter = FakeServer::start(|_, _| Action::message(&pb::PutResponse::default())).await;
     let endpoints = vec![learner.address.clone(), voter.address.clone()];
     let client = Client::connect(Config { endpoints, ..Config::default() }).await.expect("a client");
     while learner.count("Put") == 0 {
         client.put(pb::PutRequest::default()).await.expect("a put");
     }
     let alone = learner.client().await.put(pb::PutRequest::default()).await;
-    assert_eq!(alone, Err(Error::of(&api::Error::NotSupportedForLearner)));
+    assert_eq!(alone, Err(Error::from_server_error(&api::Error::NotSupportedForLearner)));
 }
 
 #[tokio::test]
 async fn a_write_without_a_token_is_resent_after_an_auth_change_or_a_wait_for_a_leader() {
-    let fake = Fake::start(|_, before| match before {
-        0 => Act::Refuse(api::Error::AuthOldRevision),
-        1 => Act::Refuse(api::Error::NOT_PROPOSED),
-        _ => Act::message(&pb::PutResponse::default()),
+    let fake = FakeServer::start(|_, call_index| match call_index {
+        0 => Action::Reject(api::Error::AuthOldRevision),
+        1 => Action::Reject(api::Error::NOT_PROPOSED),
+        _ => Action::message(&pb::PutResponse::default()),
     })
     .await;
     fake.client().await.put(pb::PutRequest::default()).await.expect("a put");
@@ -103,7 +103,7 @@ async fn a_write_without_a_token_is_resent_after_an_auth_change_or_a_wait_for_a_
 
 #[tokio::test]
 async fn new_clients_spread_their_first_call_over_the_endpoints() {
-    let start = || Fake::start(|_, _| Act::message(&pb::PutResponse::default()));
+    let start = || FakeServer::start(|_, _| Action::message(&pb::PutResponse::default()));
     let fakes = [start().await, start().await];
     for _ in 0..40 {
         let endpoints = fakes.iter().map(|fake| fake.address.clone()).collect();
@@ -114,9 +114,9 @@ async fn new_clients_spread_their_first_call_over_the_endpoints() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_write_after_a_restart_is_done() {
-    let folder = TempDir::new("client-restart");
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
+async fn first_write_after_server_restart_succeeds() {
+    let dir = TempDir::new("client-restart");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
     let server = launch.start();
     let config = Config { endpoints: vec![server.client_address()], ..Config::default() };
     let client = Client::connect(config).await.expect("connect to server");
@@ -129,11 +129,11 @@ async fn the_first_write_after_a_restart_is_done() {
 }
 
 #[tokio::test]
-async fn nobody_waits_for_a_host_that_says_nothing() {
+async fn unresponsive_endpoint_does_not_delay_calls() {
     // The kernel accepts connections on this listener, but nothing reads from them.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("bind to loopback");
     let dead = silent.local_addr().expect("listener is bound").to_string();
-    let fake = Fake::start(|_, _| Act::message(&pb::RangeResponse::default())).await;
+    let fake = FakeServer::start(|_, _| Action::message(&pb::RangeResponse::default())).await;
     let endpoints = vec![dead, fake.address.clone()];
     let config = Config { endpoints, dial_timeout: Duration::from_secs(60), ..Config::default() };
     // All calls share one deadline. Round-robin picks the dead host for every second call, so waiting for it each time would exceed the deadline.
@@ -148,16 +148,16 @@ async fn nobody_waits_for_a_host_that_says_nothing() {
 
 /// A Go etcd member rejects a new token until it has applied the entry that issued it, so a client that logged in through another member can be rejected repeatedly.
 #[tokio::test]
-async fn who_is_refused_for_a_new_token_logs_in_again() {
-    const REFUSED: usize = 3;
-    for (method, for_ever) in [("Range", false), ("Snapshot", false), ("Range", true)] {
-        let fake = Fake::start(move |(path, _), before| match path.as_str() {
+async fn repeated_token_rejection_retries_login() {
+    const REJECTIONS: usize = 3;
+    for (method, always_reject) in [("Range", false), ("Snapshot", false), ("Range", true)] {
+        let fake = FakeServer::start(move |(path, _), call_index| match path.as_str() {
             "/etcdserverpb.Auth/Authenticate" => {
-                Act::message(&pb::AuthenticateResponse { token: format!("t.{before}"), ..Default::default() })
+                Action::message(&pb::AuthenticateResponse { token: format!("t.{call_index}"), ..Default::default() })
             }
             // Calls alternate between a rejected request and a login.
-            _ if for_ever || before <= 2 * (REFUSED - 1) => Act::Refuse(api::Error::InvalidAuthToken),
-            _ => Act::Answer(vec!["".into()], Code::Ok),
+            _ if always_reject || call_index <= 2 * (REJECTIONS - 1) => Action::Reject(api::Error::InvalidAuthToken),
+            _ => Action::Respond(vec!["".into()], Code::Ok),
         });
         let fake = fake.await;
         let user = Some(("alice".to_owned(), "secret".to_owned()));
@@ -168,9 +168,9 @@ async fn who_is_refused_for_a_new_token_logs_in_again() {
             _ => client.snapshot().await.map(drop),
         };
         let logins = fake.count("Authenticate");
-        match for_ever {
+        match always_reject {
             true => assert_eq!((outcome.map_err(|e| e.code()), logins), (Err(Some(Code::Unauthenticated)), 6)),
-            false => assert_eq!((outcome, logins), (Ok(()), REFUSED), "{method}"),
+            false => assert_eq!((outcome, logins), (Ok(()), REJECTIONS), "{method}"),
         }
     }
 }

@@ -5,19 +5,19 @@ mod fake;
 use bytes::Bytes;
 use client::pb::etcdserverpb as pb;
 use client::{Client, Config, Error, Isolation};
-use fake::{Act, Fake};
-use oxetcd_tests::places::our_etcd;
+use fake::{Action, FakeServer};
+use oxetcd_tests::paths::oxetcd_binary;
 use oxetcd_tests::process::{Launch, Server};
 use oxetcd_tests::temp::TempDir;
 use prost::Message as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 async fn serve(label: &str) -> (TempDir, Server, Client) {
-    let folder = TempDir::new(label);
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let dir = TempDir::new(label);
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let config = Config { endpoints: vec![server.client_address()], ..Config::default() };
     let client = Client::connect(config).await.expect("connect to server");
-    (folder, server, client)
+    (dir, server, client)
 }
 
 async fn put(client: &Client, key: &str, value: &str) -> i64 {
@@ -31,12 +31,12 @@ async fn get(client: &Client, key: &str) -> Option<Bytes> {
 }
 
 /// Runs a transaction that reads `a` and `b` and writes `c`, with a concurrent write to `key` before the first read of `b`. Returns the final value read for `b` and the number of runs.
-async fn interrupted(client: &Client, isolation: Isolation, key: &str) -> (Option<Bytes>, usize) {
+async fn run_with_conflict(client: &Client, isolation: Isolation, key: &str) -> (Option<Bytes>, usize) {
     for name in ["a", "b", "c"] {
         put(client, name, "old").await;
     }
     let interferes = &AtomicBool::new(true);
-    let done = client
+    let committed = client
         .transact_with(isolation, |stm| async move {
             stm.get("a").await?;
             if interferes.swap(false, Ordering::Relaxed) {
@@ -49,12 +49,12 @@ async fn interrupted(client: &Client, isolation: Isolation, key: &str) -> (Optio
         .await
         .expect("transaction commits");
     assert_eq!(get(client, "c").await.unwrap(), "done");
-    (done.value, done.runs)
+    (committed.value, committed.runs)
 }
 
 #[tokio::test]
-async fn isolations_differ_in_what_others_may_do() {
-    let (_folder, _server, ref client) = serve("stm-isolation").await;
+async fn isolation_levels_detect_different_conflicts() {
+    let (_dir, _server, ref client) = serve("stm-isolation").await;
     let new = || Some(Bytes::from("new"));
     let old = || Some(Bytes::from("old"));
     use Isolation::{ReadCommitted, RepeatableReads, Serializable, SerializableSnapshot};
@@ -75,16 +75,16 @@ async fn isolations_differ_in_what_others_may_do() {
         (RepeatableReads, "c", old(), 1),
         (ReadCommitted, "c", old(), 1),
     ] {
-        assert_eq!(interrupted(client, isolation, key).await, (value, runs), "{isolation:?}, {key}");
+        assert_eq!(run_with_conflict(client, isolation, key).await, (value, runs), "{isolation:?}, {key}");
     }
 }
 
 #[tokio::test]
-async fn a_program_sees_its_own_writes_and_one_revision() {
-    let (_folder, _server, ref client) = serve("stm-own").await;
+async fn txn_reads_own_writes_at_one_revision() {
+    let (_dir, _server, ref client) = serve("stm-own").await;
     let before = put(client, "here", "1").await;
     let interferes = &AtomicBool::new(true);
-    let done = client
+    let committed = client
         .transact(|stm| async move {
             assert_eq!(stm.get("here").await?.unwrap(), "1");
             let is_first = interferes.swap(false, Ordering::Relaxed);
@@ -103,36 +103,36 @@ async fn a_program_sees_its_own_writes_and_one_revision() {
         })
         .await
         .expect("transaction commits");
-    assert_eq!((done.value, done.runs, done.revision), (0, 2, before + 2));
+    assert_eq!((committed.value, committed.runs, committed.revision), (0, 2, before + 2));
     assert_eq!(get(client, "here").await, None);
     assert_eq!(get(client, "there").await.unwrap(), "3");
 }
 
 /// Two concurrent first reads return different revisions. The slower one must be repeated at the other's revision.
 #[tokio::test]
-async fn reads_that_are_sent_together_are_of_one_revision_too() {
-    let fake = Fake::start(|(path, _), before| match path.as_str() {
-        "/etcdserverpb.KV/Txn" => Act::message(&pb::TxnResponse { succeeded: true, ..Default::default() }),
+async fn concurrent_reads_use_one_revision() {
+    let fake = FakeServer::start(|(path, _), before| match path.as_str() {
+        "/etcdserverpb.KV/Txn" => Action::message(&pb::TxnResponse { succeeded: true, ..Default::default() }),
         _ => {
             let header = Some(pb::ResponseHeader { revision: 5 + before as i64, ..Default::default() });
-            Act::message(&pb::RangeResponse { header, ..Default::default() })
+            Action::message(&pb::RangeResponse { header, ..Default::default() })
         }
     });
     let fake = fake.await;
     let client = fake.client().await;
-    let program = |stm: client::Stm| async move {
+    let apply = |stm: client::Stm| async move {
         let (a, b) = tokio::join!(stm.get("a"), stm.get("b"));
         a.and(b)
     };
-    client.transact(program).await.expect("transaction commits");
+    client.transact(apply).await.expect("transaction commits");
     let ranges = fake.calls().into_iter().filter(|(path, _)| path.ends_with("Range"));
     let revisions: Vec<i64> = ranges.map(|(_, r)| pb::RangeRequest::decode(r).expect("a read").revision).collect();
     assert!(matches!(revisions[..], [0, 0, 5 | 6]), "{revisions:?}");
 }
 
 #[tokio::test]
-async fn a_program_that_fails_has_written_nothing() {
-    let (_folder, _server, ref client) = serve("stm-fail").await;
+async fn failed_txn_writes_nothing() {
+    let (_dir, _server, ref client) = serve("stm-fail").await;
     #[derive(Debug, PartialEq)]
     enum Failure {
         Own,
@@ -163,11 +163,11 @@ async fn a_program_that_fails_has_written_nothing() {
 }
 
 #[tokio::test]
-async fn a_view_that_was_compacted_is_taken_anew() {
-    let (_folder, _server, ref client) = serve("stm-compacted").await;
+async fn txn_retries_after_compaction() {
+    let (_dir, _server, ref client) = serve("stm-compacted").await;
     put(client, "a", "1").await;
     let compacts = &AtomicBool::new(true);
-    let done = client
+    let committed = client
         .transact(|stm| async move {
             stm.get("a").await?;
             if compacts.swap(false, Ordering::Relaxed) {
@@ -178,15 +178,15 @@ async fn a_view_that_was_compacted_is_taken_anew() {
         })
         .await
         .expect("transaction commits");
-    assert_eq!((done.value.unwrap(), done.runs), ("2".into(), 2));
+    assert_eq!((committed.value.unwrap(), committed.runs), ("2".into(), 2));
 }
 
 #[tokio::test]
-async fn many_keys_are_read_at_once() {
-    let (_folder, _server, ref client) = serve("stm-many").await;
+async fn fetch_prefetches_many_keys() {
+    let (_dir, _server, ref client) = serve("stm-many").await;
     let names: &Vec<String> = &(0..300).map(|n| format!("key{n}")).collect();
     let last = put(client, "key299", "last").await;
-    let done = client
+    let committed = client
         .transact_with(Isolation::ReadCommitted, |stm| async move {
             stm.fetch(names.iter().cloned()).await?;
             // A later write is not visible, because all keys were already fetched.
@@ -196,15 +196,15 @@ async fn many_keys_are_read_at_once() {
         })
         .await
         .expect("transaction commits");
-    assert_eq!(done.value, last);
+    assert_eq!(committed.value, last);
 }
 
 /// Concurrent transfers between accounts must never change the total balance that a reader sees.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn money_is_neither_made_nor_lost() {
+async fn transfers_preserve_total_balance() {
     const ACCOUNTS: u64 = 4;
     const EACH: i64 = 100;
-    let (_folder, _server, ref client) = serve("stm-bank").await;
+    let (_dir, _server, ref client) = serve("stm-bank").await;
     let number = |value: Option<Bytes>| -> i64 { std::str::from_utf8(&value.unwrap()).unwrap().parse().unwrap() };
     for n in 0..ACCOUNTS {
         put(client, &n.to_string(), &EACH.to_string()).await;
@@ -215,14 +215,14 @@ async fn money_is_neither_made_nor_lost() {
             for round in 0..40_u64 {
                 let from = (task + round) % ACCOUNTS;
                 let to = (from + 1 + round % (ACCOUNTS - 1)) % ACCOUNTS;
-                let program = |stm: client::Stm| async move {
+                let apply = |stm: client::Stm| async move {
                     let have = number(stm.get(from.to_string()).await?);
                     let other = number(stm.get(to.to_string()).await?);
                     stm.put(from.to_string(), (have - 7).to_string());
                     stm.put(to.to_string(), (other + 7).to_string());
                     Ok::<_, Error>(())
                 };
-                client.transact(program).await.expect("a transfer");
+                client.transact(apply).await.expect("a transfer");
             }
         })
     });

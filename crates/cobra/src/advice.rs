@@ -21,7 +21,7 @@ pub fn set_output_format(format: &str) {
 }
 
 /// Returns whether advice may be printed to standard error.
-pub fn is_wanted() -> bool {
+pub fn is_enabled() -> bool {
     match std::env::var(VARIABLE).as_deref() {
         Ok("always") => true,
         Ok("never") => false,
@@ -34,8 +34,8 @@ pub fn is_wanted() -> bool {
 
 /// Prints `hint: TEXT` to standard error if advice is wanted.
 pub fn hint(text: impl std::fmt::Display) {
-    if is_wanted() {
-        crate::tell(format!("hint: {text}"));
+    if is_enabled() {
+        crate::eprint_line(format!("hint: {text}"));
     }
 }
 

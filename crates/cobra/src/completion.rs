@@ -2,7 +2,7 @@
 //!
 //! The scripts only pass the current arguments to the program and offer what it prints. The output uses cobra's format: one candidate per line, a tab before its description, and `:directive` last. The scripts are therefore interchangeable with those of the Go tools.
 
-use crate::{Call, Command, Exit, Kind, Program, completion_place, finish, flags, print};
+use crate::{Call, Command, Exit, Kind, Program, completion_context, finish, flags, print};
 use std::ffi::OsString;
 
 /// Shells for which a completion script is available.
@@ -26,10 +26,10 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 }
 
 /// Runs `__complete WORD…`, which prints the candidates for the last word. Returns the exit code.
-pub fn answer(program: &'static Program, words: Vec<OsString>, explain: bool) -> u8 {
+pub fn complete(program: &'static Program, words: Vec<OsString>, with_descriptions: bool) -> u8 {
     let (candidates, directive) = candidates(program, words);
-    let line = |(word, about): (String, String)| match explain && !about.is_empty() {
-        true => format!("{word}\t{about}\n"),
+    let line = |(word, description): (String, String)| match with_descriptions && !description.is_empty() {
+        true => format!("{word}\t{description}\n"),
         false => format!("{word}\n"),
     };
     let lines: String = candidates.into_iter().map(line).collect();
@@ -38,10 +38,10 @@ pub fn answer(program: &'static Program, words: Vec<OsString>, explain: bool) ->
 
 fn candidates(program: &'static Program, mut words: Vec<OsString>) -> (Vec<(String, String)>, u8) {
     let last = words.pop().unwrap_or_default().to_string_lossy().into_owned();
-    let before = words.last().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
-    let (path, plain) = completion_place(program, words);
+    let previous = words.last().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
+    let (path, positional) = completion_context(program, words);
     let Some(command) = path.last() else { return (Vec::new(), FILES) };
-    if let Some(values) = values(&path, &before, &last) {
+    if let Some(values) = values(&path, &previous, &last) {
         // Like cobra, return all values and let the shell filter them.
         return (values.iter().map(|value| ((*value).to_owned(), String::new())).collect(), FILES);
     }
@@ -49,22 +49,22 @@ fn candidates(program: &'static Program, mut words: Vec<OsString>) -> (Vec<(Stri
         return (names(&path, &last), NO_FILES);
     }
     let named = |c: &&Command| !c.hidden && c.name().starts_with(&last);
-    let mut found: Vec<(String, String)> = match plain {
+    let mut found: Vec<(String, String)> = match positional {
         0 => command.commands.iter().filter(named).map(|c| (c.name().to_owned(), c.short.to_owned())).collect(),
         _ => Vec::new(),
     };
     found.sort();
-    if plain == 0 {
-        let words = command.one_of.iter().filter(|word| word.starts_with(&last));
+    if positional == 0 {
+        let words = command.valid_args.iter().filter(|word| word.starts_with(&last));
         found.extend(words.map(|word| ((*word).to_owned(), String::new())));
     }
-    let directive = if command.commands.is_empty() && command.one_of.is_empty() { FILES } else { NO_FILES };
+    let directive = if command.commands.is_empty() && command.valid_args.is_empty() { FILES } else { NO_FILES };
     (found, directive)
 }
 
 /// Returns the candidates for a flag's value, in either `--flag=value` or `--flag value` form. Returns `None` if the last word is not a flag value.
-fn values(path: &[&'static Command], before: &str, last: &str) -> Option<&'static [&'static str]> {
-    let flags = flags::of(path);
+fn values(path: &[&'static Command], previous: &str, last: &str) -> Option<&'static [&'static str]> {
+    let flags = flags::for_command(path);
     let named = |word: &str| match word.strip_prefix("--") {
         Some(name) => flags.iter().find(|flag| flag.name == name),
         // In a group of short flags such as `-iw`, only the last can take a value.
@@ -74,10 +74,10 @@ fn values(path: &[&'static Command], before: &str, last: &str) -> Option<&'stati
         let (word, _) = last.split_once('=')?;
         return Some(named(word).map_or(&[], |flag| flag.values));
     }
-    if !before.starts_with('-') || before.contains('=') || ["-", "--"].contains(&before) {
+    if !previous.starts_with('-') || previous.contains('=') || ["-", "--"].contains(&previous) {
         return None;
     }
-    match named(before) {
+    match named(previous) {
         // A boolean flag does not consume the next argument.
         Some(flag) if flag.kind == Kind::Bool => None,
         flag => Some(flag.map_or(&[], |flag| flag.values)),
@@ -87,8 +87,8 @@ fn values(path: &[&'static Command], before: &str, last: &str) -> Option<&'stati
 fn names(path: &[&'static Command], last: &str) -> Vec<(String, String)> {
     let Some((command, parents)) = path.split_last() else { return Vec::new() };
     let all = command.flags.iter().chain(command.persistent).chain(parents.iter().flat_map(|c| c.persistent));
-    let shown = all.filter(|flag| !flag.hidden).map(|flag| (format!("--{}", flag.name), flag.help.to_owned()));
-    let mut found: Vec<_> = shown.filter(|(name, _)| name.starts_with(last)).collect();
+    let visible = all.filter(|flag| !flag.hidden).map(|flag| (format!("--{}", flag.name), flag.help.to_owned()));
+    let mut found: Vec<_> = visible.filter(|(name, _)| name.starts_with(last)).collect();
     found.sort();
     found
 }
@@ -193,45 +193,45 @@ mod tests {
                     flags: &[
                         Flag::switch("data-dir", ""),
                         Flag::switch("secret", "").hidden(),
-                        Flag::new("load", Kind::Text, "", "").short('l').offers(&["small", "large"]),
+                        Flag::new("load", Kind::Text, "", "").short('l').completions(&["small", "large"]),
                     ],
                     run: Some(run),
                     ..Command::EMPTY
                 },
-                Command { usage: "completion", one_of: SHELLS, run: Some(run), ..Command::EMPTY },
+                Command { usage: "completion", valid_args: SHELLS, run: Some(run), ..Command::EMPTY },
             ],
             ..Command::EMPTY
         },
         groups: &[],
-        pointer: "",
-        repeats_errors: crate::Repeats::Never,
-        former: &[],
+        help_footer: "",
+        repeats_errors: crate::RepeatError::Never,
+        removed: &[],
     };
 
-    fn of(words: &[&str]) -> Vec<String> {
+    fn completions(words: &[&str]) -> Vec<String> {
         let words = words.iter().map(OsString::from).collect();
         candidates(&PROGRAM, words).0.into_iter().map(|(word, _)| word).collect()
     }
 
     #[test]
-    fn words_and_flags_are_offered() {
-        assert_eq!(of(&["s"]), ["snapshot"]);
-        assert_eq!(of(&["snapshot", ""]), ["restore", "status"]);
-        assert_eq!(of(&["completion", "z"]), ["zsh"]);
-        assert_eq!(of(&["defrag", "--"]), ["--data-dir", "--load"]);
-        assert_eq!(of(&["snapshot", "status", "x"]), [""; 0]);
+    fn completes_commands_and_flags() {
+        assert_eq!(completions(&["s"]), ["snapshot"]);
+        assert_eq!(completions(&["snapshot", ""]), ["restore", "status"]);
+        assert_eq!(completions(&["completion", "z"]), ["zsh"]);
+        assert_eq!(completions(&["defrag", "--"]), ["--data-dir", "--load"]);
+        assert_eq!(completions(&["snapshot", "status", "x"]), [""; 0]);
     }
 
     #[test]
-    fn values_are_offered_behind_their_flag() {
+    fn completes_flag_values() {
         for words in
             [&["defrag", "--load", ""][..], &["defrag", "--load=s"], &["defrag", "-l", "x"], &["defrag", "-l="]]
         {
-            assert_eq!(of(words), ["small", "large"], "{words:?}");
+            assert_eq!(completions(words), ["small", "large"], "{words:?}");
         }
         for words in [&["defrag", "--load"][..], &["defrag", "--load=small", ""], &["defrag", "--data-dir", ""]] {
-            assert!(!of(words).contains(&"small".to_owned()), "{words:?}");
+            assert!(!completions(words).contains(&"small".to_owned()), "{words:?}");
         }
-        assert_eq!(of(&["--unknown", ""]), [""; 0], "an unknown flag may take a value");
+        assert_eq!(completions(&["--unknown", ""]), [""; 0], "an unknown flag may take a value");
     }
 }

@@ -53,7 +53,7 @@ impl Flag {
     }
 
     /// Sets the shell completion candidates for the flag's value.
-    pub const fn offers(mut self, values: &'static [&'static str]) -> Flag {
+    pub const fn completions(mut self, values: &'static [&'static str]) -> Flag {
         self.values = values;
         self
     }
@@ -111,7 +111,7 @@ fn float(text: &str) -> Result<f64, String> {
 #[derive(Clone, Debug, Default)]
 pub struct Parsed {
     values: BTreeMap<&'static str, Value>,
-    given: Vec<&'static str>,
+    changed: Vec<&'static str>,
     /// The positional arguments.
     pub args: Vec<Vec<u8>>,
     /// Number of positional arguments before `--`, if it was present.
@@ -120,8 +120,8 @@ pub struct Parsed {
 
 impl Parsed {
     /// Returns whether the flag was set on the command line or by [`Parsed::set`].
-    pub fn was_given(&self, name: &str) -> bool {
-        self.given.contains(&name)
+    pub fn is_set(&self, name: &str) -> bool {
+        self.changed.contains(&name)
     }
 
     /// Returns a boolean flag's value, or `false` if there is no such flag.
@@ -185,11 +185,11 @@ impl Parsed {
     /// Sets a flag as if it had appeared on the command line.
     pub fn set(&mut self, flag: &Flag, value: Value) {
         match (self.values.get_mut(flag.name), value) {
-            (Some(Value::List(list)), Value::List(more)) if self.given.contains(&flag.name) => list.extend(more),
+            (Some(Value::List(list)), Value::List(more)) if self.changed.contains(&flag.name) => list.extend(more),
             (_, value) => drop(self.values.insert(flag.name, value)),
         }
-        if !self.given.contains(&flag.name) {
-            self.given.push(flag.name);
+        if !self.changed.contains(&flag.name) {
+            self.changed.push(flag.name);
         }
     }
 }
@@ -197,7 +197,7 @@ impl Parsed {
 const HELP: &Flag = &Flag::switch("help", "").short('h');
 
 /// Returns the flags of the last command in `path`, followed by the inherited ones.
-pub fn of(path: &[&'static Command]) -> Vec<&'static Flag> {
+pub fn for_command(path: &[&'static Command]) -> Vec<&'static Flag> {
     let own = path.last().map(|c| c.flags).unwrap_or_default();
     let inherited = path.iter().rev().flat_map(|c| c.persistent);
     own.iter().chain(inherited).chain([HELP]).collect()
@@ -207,25 +207,25 @@ pub fn of(path: &[&'static Command]) -> Vec<&'static Flag> {
 ///
 /// # Errors
 /// Returns pflag's message for the first invalid argument.
-pub fn parse(flags: &[&'static Flag], words: &[OsString]) -> Result<Parsed, String> {
+pub fn parse(flags: &[&'static Flag], args: &[OsString]) -> Result<Parsed, String> {
     let mut parsed = Parsed::default();
     for flag in flags.iter().rev() {
         parsed.values.insert(flag.name, Value::parse(flag.kind, flag.default)?);
     }
-    let mut words = words.iter();
-    while let Some(word) = words.next() {
-        let text = word.to_string_lossy();
+    let mut args = args.iter();
+    while let Some(arg) = args.next() {
+        let text = arg.to_string_lossy();
         if text == "--" {
             parsed.before_dash = Some(parsed.args.len());
-            parsed.args.extend(words.map(|word| word.as_bytes().to_vec()));
+            parsed.args.extend(args.map(|arg| arg.as_bytes().to_vec()));
             return Ok(parsed);
         }
         if let Some(long) = text.strip_prefix("--") {
-            long_flag(&mut parsed, flags, &text, long, &mut words)?;
+            long_flag(&mut parsed, flags, &text, long, &mut args)?;
         } else if text.len() > 1 && text.starts_with('-') {
-            short_flags(&mut parsed, flags, &text, &mut words)?;
+            short_flags(&mut parsed, flags, &text, &mut args)?;
         } else {
-            parsed.args.push(word.as_bytes().to_vec());
+            parsed.args.push(arg.as_bytes().to_vec());
         }
     }
     Ok(parsed)
@@ -234,12 +234,12 @@ pub fn parse(flags: &[&'static Flag], words: &[OsString]) -> Result<Parsed, Stri
 fn long_flag<'a>(
     parsed: &mut Parsed,
     flags: &[&'static Flag],
-    word: &str,
+    arg: &str,
     long: &str,
-    words: &mut impl Iterator<Item = &'a OsString>,
+    args: &mut impl Iterator<Item = &'a OsString>,
 ) -> Result<(), String> {
     if long.starts_with(['-', '=']) {
-        return Err(format!("bad flag syntax: {word}"));
+        return Err(format!("bad flag syntax: {arg}"));
     }
     let (name, value) = match long.split_once('=') {
         Some((name, value)) => (name, Some(value.to_owned())),
@@ -249,7 +249,7 @@ fn long_flag<'a>(
     let value = match (value, flag.kind) {
         (Some(value), _) => value,
         (None, Kind::Bool) => "true".into(),
-        (None, _) => next_word(words).ok_or_else(|| format!("flag needs an argument: --{name}"))?,
+        (None, _) => next_arg(args).ok_or_else(|| format!("flag needs an argument: --{name}"))?,
     };
     set(parsed, flag, &value)
 }
@@ -257,10 +257,10 @@ fn long_flag<'a>(
 fn short_flags<'a>(
     parsed: &mut Parsed,
     flags: &[&'static Flag],
-    word: &str,
-    words: &mut impl Iterator<Item = &'a OsString>,
+    arg: &str,
+    args: &mut impl Iterator<Item = &'a OsString>,
 ) -> Result<(), String> {
-    let mut rest = &word[1..];
+    let mut rest = &arg[1..];
     while let Some(letter) = rest.chars().next() {
         let cluster = format!("-{rest}");
         rest = &rest[letter.len_utf8()..];
@@ -276,7 +276,7 @@ fn short_flags<'a>(
             continue;
         }
         let value = match rest {
-            "" => next_word(words).ok_or_else(|| format!("flag needs an argument: '{letter}' in {cluster}"))?,
+            "" => next_arg(args).ok_or_else(|| format!("flag needs an argument: '{letter}' in {cluster}"))?,
             rest => rest.to_owned(),
         };
         return set(parsed, flag, &value);
@@ -284,62 +284,62 @@ fn short_flags<'a>(
     Ok(())
 }
 
-fn next_word<'a>(words: &mut impl Iterator<Item = &'a OsString>) -> Option<String> {
-    words.next().map(|word| word.to_string_lossy().into_owned())
+fn next_arg<'a>(args: &mut impl Iterator<Item = &'a OsString>) -> Option<String> {
+    args.next().map(|arg| arg.to_string_lossy().into_owned())
 }
 
 fn set(parsed: &mut Parsed, flag: &Flag, text: &str) -> Result<(), String> {
-    let value = Value::parse(flag.kind, text).map_err(|why| {
+    let value = Value::parse(flag.kind, text).map_err(|reason| {
         let name = match flag.short {
             Some(short) => format!("-{short}, --{}", flag.name),
             None => format!("--{}", flag.name),
         };
-        format!("invalid argument {} for \"{name}\" flag: {why}", go::quote(text))
+        format!("invalid argument {} for \"{name}\" flag: {reason}", go::quote(text))
     })?;
     parsed.set(flag, value);
     Ok(())
 }
 
 /// Returns the positional arguments as cobra sees them during command lookup, where an unknown flag consumes the next argument.
-pub fn without_flags(words: &[OsString], path: &[&'static Command]) -> Vec<String> {
-    plain_words(words, path).into_iter().map(|at| words[at].to_string_lossy().into_owned()).collect()
+pub fn without_flags(args: &[OsString], path: &[&'static Command]) -> Vec<String> {
+    positional_indexes(args, path).into_iter().map(|index| args[index].to_string_lossy().into_owned()).collect()
 }
 
 /// Returns the index of the first positional argument.
-pub fn position_of_first(words: &[OsString], path: &[&'static Command]) -> Option<usize> {
-    plain_words(words, path).first().copied()
+pub fn first_positional(args: &[OsString], path: &[&'static Command]) -> Option<usize> {
+    positional_indexes(args, path).first().copied()
 }
 
-fn plain_words(words: &[OsString], path: &[&'static Command]) -> Vec<usize> {
-    let flags = of(path);
-    let takes_word = |word: &OsStr| {
-        let word = word.to_string_lossy();
-        if word.contains('=') {
+fn positional_indexes(args: &[OsString], path: &[&'static Command]) -> Vec<usize> {
+    let flags = for_command(path);
+    let takes_value = |arg: &OsStr| {
+        let arg = arg.to_string_lossy();
+        if arg.contains('=') {
             return false;
         }
-        match word.strip_prefix("--") {
+        match arg.strip_prefix("--") {
             Some(name) => !flags.iter().any(|f| f.name == name && f.kind == Kind::Bool),
-            None if word.len() == 2 && word.starts_with('-') => {
-                !flags.iter().any(|f| f.short == word.chars().nth(1) && f.kind == Kind::Bool)
+            None if arg.len() == 2 && arg.starts_with('-') => {
+                !flags.iter().any(|f| f.short == arg.chars().nth(1) && f.kind == Kind::Bool)
             }
             None => false,
         }
     };
-    let mut plain = Vec::new();
-    let mut at = 0;
-    while at < words.len() {
-        let word = words[at].as_os_str();
-        if word == "--" {
+    let mut positional = Vec::new();
+    let mut index = 0;
+    while index < args.len() {
+        let arg = args[index].as_os_str();
+        if arg == "--" {
             break;
         }
-        if takes_word(word) {
-            at += 1;
-        } else if !word.is_empty() && !word.as_bytes().starts_with(b"-") {
-            plain.push(at);
+        if takes_value(arg) {
+            index += 1;
+        } else if !arg.is_empty() && !arg.as_bytes().starts_with(b"-") {
+            positional.push(index);
         }
-        at += 1;
+        index += 1;
     }
-    plain
+    positional
 }
 
 #[cfg(test)]
@@ -354,17 +354,17 @@ mod tests {
         Flag::new("ratio", Kind::Float, "0.5", ""),
     ];
 
-    fn read(words: &[&str]) -> Result<Parsed, String> {
+    fn read(args: &[&str]) -> Result<Parsed, String> {
         let flags: Vec<&'static Flag> = FLAGS.iter().chain([HELP]).collect();
-        parse(&flags, &words.iter().map(OsString::from).collect::<Vec<_>>())
+        parse(&flags, &args.iter().map(OsString::from).collect::<Vec<_>>())
     }
 
     #[test]
-    fn flags_stand_anywhere_until_the_dashes() {
+    fn flags_may_appear_anywhere_before_double_dash() {
         let p = read(&["--limit=2", "a", "--prefix", "-wjson", "--", "-b"]).unwrap();
         assert_eq!((p.int("limit"), p.is_true("prefix"), p.text("write-out")), (2, true, "json"));
         assert_eq!((p.args.as_slice(), p.before_dash), (&[b"a".to_vec(), b"-b".to_vec()][..], Some(1)));
-        assert!(p.was_given("limit") && !p.was_given("endpoints"));
+        assert!(p.is_set("limit") && !p.is_set("endpoints"));
         assert_eq!((p.float("ratio"), read(&["--ratio", "2.25"]).unwrap().float("ratio")), (0.5, 2.25));
     }
 
@@ -375,8 +375,8 @@ mod tests {
     }
 
     #[test]
-    fn wrong_words_are_refused_with_pflags_texts() {
-        for (words, text) in [
+    fn invalid_flags_return_pflag_errors() {
+        for (args, text) in [
             (&["--foo"][..], "unknown flag: --foo"),
             (&["-x"], "unknown shorthand flag: 'x' in -x"),
             (&["-hx"], "unknown shorthand flag: 'x' in -x"),
@@ -392,7 +392,7 @@ mod tests {
                 "invalid argument \"x\" for \"--limit\" flag: strconv.ParseInt: parsing \"x\": invalid syntax",
             ),
         ] {
-            assert_eq!(read(words).unwrap_err(), text, "{words:?}");
+            assert_eq!(read(args).unwrap_err(), text, "{args:?}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Help and usage texts in cobra's layout.
 
-use super::{Command, Flag, Kind, Program, path_text};
+use super::{Command, Flag, Kind, Program, command_path};
 
 /// Minimum width of the name column in a command list.
 const NAME_WIDTH: usize = 11;
@@ -11,19 +11,19 @@ pub fn help(program: &Program, path: &[&'static Command]) -> String {
     let about = if command.long.is_empty() { command.short } else { command.long };
     let about = about.trim_end();
     let head = if about.is_empty() { String::new() } else { format!("{about}\n\n") };
-    let pointer = if program.pointer.is_empty() { String::new() } else { format!("{}\n", program.pointer) };
-    format!("{head}{}{pointer}", usage(program, path))
+    let footer = if program.help_footer.is_empty() { String::new() } else { format!("{}\n", program.help_footer) };
+    format!("{head}{}{footer}", usage(program, path))
 }
 
 /// Returns the usage block, which is part of the help and also follows a usage error.
 pub fn usage(program: &Program, path: &[&'static Command]) -> String {
     let Some(command) = path.last() else { return String::new() };
     let mut text = String::from("Usage:");
-    let parents = path_text(&path[..path.len() - 1]);
+    let parents = command_path(&path[..path.len() - 1]);
     let prefix = if path.len() > 1 { format!("{parents} ") } else { String::new() };
     if command.run.is_some() {
         // Omit `[flags]` for a command with a fixed set of valid arguments.
-        let flags = if command.one_of.is_empty() { " [flags]" } else { "" };
+        let flags = if command.valid_args.is_empty() { " [flags]" } else { "" };
         text += &format!("\n  {prefix}{}{flags}", command.usage);
     }
     if !command.commands.is_empty() {
@@ -35,7 +35,7 @@ pub fn usage(program: &Program, path: &[&'static Command]) -> String {
     text += &lists(program, command, path.len() == 1);
     text += &flag_blocks(path);
     if !command.commands.is_empty() {
-        let words = path_text(path);
+        let words = command_path(path);
         text += &format!("\n\nUse \"{words} [command] --help\" for more information about a command.");
     }
     text + "\n"
@@ -61,10 +61,10 @@ fn lists(program: &Program, command: &Command, is_root: bool) -> String {
 fn flag_blocks(path: &[&'static Command]) -> String {
     let Some((command, parents)) = path.split_last() else { return String::new() };
     let about = format!("help for {}", command.name());
-    let own = command.flags.iter().chain(command.persistent).filter(|flag| !flag.hidden).map(Shown::from);
-    let own: Vec<Shown> = own.chain((!help_is_hidden(path)).then(|| Shown::help(&about))).collect();
-    let inherited: Vec<Shown> =
-        parents.iter().flat_map(|c| c.persistent).filter(|flag| !flag.hidden).map(Shown::from).collect();
+    let own = command.flags.iter().chain(command.persistent).filter(|flag| !flag.hidden).map(FlagHelp::from);
+    let own: Vec<FlagHelp> = own.chain((!help_is_hidden(path)).then(|| FlagHelp::help(&about))).collect();
+    let inherited: Vec<FlagHelp> =
+        parents.iter().flat_map(|c| c.persistent).filter(|flag| !flag.hidden).map(FlagHelp::from).collect();
     let mut text = String::new();
     if !own.is_empty() {
         text += &format!("\n\nFlags:\n{}", usages(own).trim_end());
@@ -80,7 +80,7 @@ fn help_is_hidden(path: &[&'static Command]) -> bool {
     path.len() == 1 && path.iter().any(|c| c.persistent.iter().any(|flag| flag.hidden))
 }
 
-struct Shown<'a> {
+struct FlagHelp<'a> {
     name: &'a str,
     short: Option<char>,
     kind: Kind,
@@ -88,30 +88,30 @@ struct Shown<'a> {
     help: &'a str,
 }
 
-impl<'a> Shown<'a> {
-    fn help(about: &'a str) -> Shown<'a> {
-        Shown { name: "help", short: Some('h'), kind: Kind::Bool, default: "false", help: about }
+impl<'a> FlagHelp<'a> {
+    fn help(about: &'a str) -> FlagHelp<'a> {
+        FlagHelp { name: "help", short: Some('h'), kind: Kind::Bool, default: "false", help: about }
     }
 }
 
-impl<'a> From<&'a Flag> for Shown<'a> {
+impl<'a> From<&'a Flag> for FlagHelp<'a> {
     fn from(flag: &'a Flag) -> Self {
-        Shown { name: flag.name, short: flag.short, kind: flag.kind, default: flag.default, help: flag.help }
+        FlagHelp { name: flag.name, short: flag.short, kind: flag.kind, default: flag.default, help: flag.help }
     }
 }
 
 /// Formats flag help in pflag's layout, sorted by name.
 pub fn flag_usages(flags: &'static [Flag]) -> String {
-    usages(flags.iter().map(Shown::from).collect())
+    usages(flags.iter().map(FlagHelp::from).collect())
 }
 
 /// Formats flag help like `flag_usages`, including the `--help` flag of `command`.
 pub fn flag_usages_and_help(flags: &'static [Flag], command: &str) -> String {
     let about = format!("help for {command}");
-    usages(flags.iter().map(Shown::from).chain([Shown::help(&about)]).collect())
+    usages(flags.iter().map(FlagHelp::from).chain([FlagHelp::help(&about)]).collect())
 }
 
-fn usages(mut flags: Vec<Shown>) -> String {
+fn usages(mut flags: Vec<FlagHelp>) -> String {
     flags.sort_by_key(|flag| flag.name);
     let heads: Vec<String> = flags.iter().map(head).collect();
     let width = heads.iter().map(String::len).max().unwrap_or_default();
@@ -119,7 +119,7 @@ fn usages(mut flags: Vec<Shown>) -> String {
     rows.map(|(flag, head)| format!("{head:width$}   {}{}\n", flag.help, default_text(flag))).collect()
 }
 
-fn head(flag: &Shown) -> String {
+fn head(flag: &FlagHelp) -> String {
     let name = match flag.short {
         Some(short) => format!("  -{short}, --{}", flag.name),
         None => format!("      --{}", flag.name),
@@ -136,7 +136,7 @@ fn head(flag: &Shown) -> String {
     }
 }
 
-fn default_text(flag: &Shown) -> String {
+fn default_text(flag: &FlagHelp) -> String {
     match (flag.kind, flag.default) {
         (_, "" | "0" | "0s" | "false") if flag.kind != Kind::Text => String::new(),
         (Kind::Text, "") => String::new(),

@@ -17,7 +17,7 @@ mod out;
 
 pub use flags::{Flag, Kind, Parsed, Value, parse};
 pub use help::{flag_usages, flag_usages_and_help, usage};
-pub use out::{Out, print, print_line, tell, tell_bare};
+pub use out::{Out, print, print_line, eprint_line, eprint};
 
 use std::ffi::{OsStr, OsString};
 
@@ -38,15 +38,15 @@ pub struct Command {
     pub persistent: &'static [Flag],
     pub commands: &'static [Command],
     /// If not empty, the command takes exactly one argument, which must be one of these.
-    pub one_of: &'static [&'static str],
+    pub valid_args: &'static [&'static str],
     /// The exact number of positional arguments required, checked before the command runs.
-    pub exactly: Option<usize>,
+    pub exact_args: Option<usize>,
     /// The minimum and optional maximum number of positional arguments.
-    pub between: (usize, Option<usize>),
+    pub range_args: (usize, Option<usize>),
     /// Whether to omit the command from help and suggestions.
     pub hidden: bool,
     /// Whether the command exists only in oxetcd. Such commands are excluded from prefix matching.
-    pub is_ours: bool,
+    pub is_extension: bool,
     /// The command's handler. If `None`, the command prints its help.
     pub run: Option<Run>,
 }
@@ -65,11 +65,11 @@ impl Command {
         flags: &[],
         persistent: &[],
         commands: &[],
-        one_of: &[],
-        exactly: None,
-        between: (0, None),
+        valid_args: &[],
+        exact_args: None,
+        range_args: (0, None),
         hidden: false,
-        is_ours: false,
+        is_extension: false,
         run: None,
     };
 
@@ -86,16 +86,16 @@ pub struct Program {
     /// Titles of the root's command groups, in order. If empty, all commands are shown in one list.
     pub groups: &'static [&'static str],
     /// Last line of every help text.
-    pub pointer: &'static str,
+    pub help_footer: &'static str,
     /// Whether and how a usage error is printed again after the usage text.
-    pub repeats_errors: Repeats,
+    pub repeats_errors: RepeatError,
     /// Removed commands and flags with their replacements, shown as a hint after an unknown command or flag error. A flag that had several meanings is qualified by its command: `role grant-permission --path`.
-    pub former: &'static [(&'static str, &'static str)],
+    pub removed: &'static [(&'static str, &'static str)],
 }
 
 /// How a Go program's `main` repeats an error that cobra has already printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Repeats {
+pub enum RepeatError {
     Never,
     /// Repeats the full `Error: ...` line, as etcdutl does.
     Line,
@@ -103,12 +103,12 @@ pub enum Repeats {
     Bare,
 }
 
-impl Repeats {
-    fn tell(self, text: &str) {
+impl RepeatError {
+    fn print(self, text: &str) {
         match self {
-            Repeats::Never => {}
-            Repeats::Line => tell(format!("Error: {text}")),
-            Repeats::Bare => tell_bare(text),
+            RepeatError::Never => {}
+            RepeatError::Line => eprint_line(format!("Error: {text}")),
+            RepeatError::Bare => eprint(text),
         }
     }
 }
@@ -159,61 +159,61 @@ pub struct Call {
     pub program: &'static Program,
     /// The commands from the root to the invoked one.
     pub path: Vec<&'static Command>,
-    pub given: Parsed,
+    pub parsed: Parsed,
 }
 
 impl Call {
     /// Returns the positional arguments.
     pub fn args(&self) -> &[Vec<u8>] {
-        &self.given.args
+        &self.parsed.args
     }
 
     /// Returns a positional argument, lossily converted to UTF-8, or an empty string if it is missing.
-    pub fn arg(&self, at: usize) -> String {
-        self.given.args.get(at).map(|word| String::from_utf8_lossy(word).into_owned()).unwrap_or_default()
+    pub fn arg(&self, index: usize) -> String {
+        self.parsed.args.get(index).map(|arg| String::from_utf8_lossy(arg).into_owned()).unwrap_or_default()
     }
 }
 
 /// Runs the program with `args`, which exclude the program name, and returns the exit code.
-pub fn run(program: &'static Program, words: Vec<OsString>) -> u8 {
-    run_with(program, words, || ())
+pub fn run(program: &'static Program, args: Vec<OsString>) -> u8 {
+    run_with(program, args, || ())
 }
 
 /// Like [`run`], but calls `before_error` when the command has failed, before its `Error:` line is printed.
-pub fn run_with(program: &'static Program, mut words: Vec<OsString>, before_error: fn()) -> u8 {
-    if let Some(explain) = words.first().and_then(|word| asks_for_completion(word)) {
-        words.remove(0);
-        return completion::answer(program, words, explain);
+pub fn run_with(program: &'static Program, mut args: Vec<OsString>, before_error: fn()) -> u8 {
+    if let Some(with_descriptions) = args.first().and_then(|arg| completion_mode(arg)) {
+        args.remove(0);
+        return completion::complete(program, args, with_descriptions);
     }
-    let (path, rest) = find(program, words);
+    let (path, rest) = find(program, args);
     let command = path.last().copied().unwrap_or(&program.root);
     if path.len() == 1
         && !program.root.commands.is_empty()
-        && let Some(word) = flags::without_flags(&rest, &path).first()
+        && let Some(arg) = flags::without_flags(&rest, &path).first()
     {
-        return unknown_command(program, word, &rest);
+        return unknown_command(program, arg, &rest);
     }
-    let flags = flags::of(&path);
-    let given = match parse(&flags, &rest) {
-        Ok(given) => given,
-        Err(text) => return misuse(program, &path, &text),
+    let flags = flags::for_command(&path);
+    let parsed = match parse(&flags, &rest) {
+        Ok(parsed) => parsed,
+        Err(text) => return usage_error(program, &path, &text),
     };
-    if given.is_true("help") {
+    if parsed.is_true("help") {
         return print_help(program, &path);
     }
     let Some(action) = command.run else {
         return print_help(program, &path);
     };
-    if let Err(text) = check(&path, &given) {
-        return misuse(program, &path, &text);
+    if let Err(text) = check(&path, &parsed) {
+        return usage_error(program, &path, &text);
     }
-    let mut call = Call { program, path, given };
+    let mut call = Call { program, path, parsed };
     finish(action(&mut call).inspect_err(|_| before_error()))
 }
 
 /// If `arg` is one of cobra's hidden completion commands, returns whether it includes descriptions.
-fn asks_for_completion(word: &OsStr) -> Option<bool> {
-    match word.to_str() {
+fn completion_mode(arg: &OsStr) -> Option<bool> {
+    match arg.to_str() {
         Some("__complete") => Some(true),
         Some("__completeNoDesc") => Some(false),
         _ => None,
@@ -221,89 +221,89 @@ fn asks_for_completion(word: &OsStr) -> Option<bool> {
 }
 
 /// Returns the command path that `args` select and the number of positional arguments after it.
-pub(crate) fn completion_place(program: &'static Program, words: Vec<OsString>) -> (Vec<&'static Command>, usize) {
-    let (path, rest) = find(program, words);
-    let plain = flags::without_flags(&rest, &path).len();
-    (path, plain)
+pub(crate) fn completion_context(program: &'static Program, args: Vec<OsString>) -> (Vec<&'static Command>, usize) {
+    let (path, rest) = find(program, args);
+    let positional = flags::without_flags(&rest, &path).len();
+    (path, positional)
 }
 
 /// Prints a command's error, if any, and returns its exit code.
-pub fn finish(outcome: Result<(), Exit>) -> u8 {
-    match outcome {
+pub fn finish(result: Result<(), Exit>) -> u8 {
+    match result {
         Ok(()) => 0,
         Err(exit) => {
             if let Some(text) = exit.error {
-                tell(format!("Error: {text}"));
+                eprint_line(format!("Error: {text}"));
             }
             exit.code
         }
     }
 }
 
-fn check(path: &[&'static Command], given: &Parsed) -> Result<(), String> {
+fn check(path: &[&'static Command], parsed: &Parsed) -> Result<(), String> {
     let Some(command) = path.last() else { return Ok(()) };
-    let count = given.args.len();
-    if let Some(wanted) = command.exactly.or_else(|| (!command.one_of.is_empty()).then_some(1))
-        && count != wanted
+    let count = parsed.args.len();
+    if let Some(expected) = command.exact_args.or_else(|| (!command.valid_args.is_empty()).then_some(1))
+        && count != expected
     {
-        return Err(format!("accepts {wanted} arg(s), received {count}"));
+        return Err(format!("accepts {expected} arg(s), received {count}"));
     }
-    match command.between {
-        (least, None) if count < least => {
-            return Err(format!("requires at least {least} arg(s), only received {count}"));
+    match command.range_args {
+        (min, None) if count < min => {
+            return Err(format!("requires at least {min} arg(s), only received {count}"));
         }
-        (least, Some(most)) if !(least..=most).contains(&count) => {
-            return Err(format!("accepts between {least} and {most} arg(s), received {count}"));
+        (min, Some(max)) if !(min..=max).contains(&count) => {
+            return Err(format!("accepts between {min} and {max} arg(s), received {count}"));
         }
         _ => {}
     }
-    if let (Some(word), false) = (given.args.first(), command.one_of.is_empty()) {
-        let word = String::from_utf8_lossy(word);
-        if !command.one_of.contains(&word.as_ref()) {
-            return Err(format!("invalid argument {} for {:?}", go::quote(&*word), path_text(path)));
+    if let (Some(arg), false) = (parsed.args.first(), command.valid_args.is_empty()) {
+        let arg = String::from_utf8_lossy(arg);
+        if !command.valid_args.contains(&arg.as_ref()) {
+            return Err(format!("invalid argument {} for {:?}", go::quote(&*arg), command_path(path)));
         }
     }
-    let missing: Vec<String> = flags::of(path)
+    let missing: Vec<String> = flags::for_command(path)
         .iter()
-        .filter(|flag| flag.required && !given.was_given(flag.name))
+        .filter(|flag| flag.required && !parsed.is_set(flag.name))
         .map(|flag| format!("{:?}", flag.name))
         .collect();
     if missing.is_empty() { Ok(()) } else { Err(format!("required flag(s) {} not set", missing.join(", "))) }
 }
 
 /// Returns the full name of a command, such as `etcdctl lease grant`.
-pub fn path_text(path: &[&Command]) -> String {
+pub fn command_path(path: &[&Command]) -> String {
     path.iter().map(|command| command.name()).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns the command path that `args` select, and the arguments with the command names removed.
-fn find(program: &'static Program, mut words: Vec<OsString>) -> (Vec<&'static Command>, Vec<OsString>) {
+fn find(program: &'static Program, mut args: Vec<OsString>) -> (Vec<&'static Command>, Vec<OsString>) {
     let mut path = vec![&program.root];
     loop {
-        let Some(command) = path.last().copied() else { return (path, words) };
-        let plain = flags::without_flags(&words, &path);
-        let Some(next) = plain.first().and_then(|word| child(command, word)) else { return (path, words) };
-        if let Some(at) = flags::position_of_first(&words, &path) {
-            words.remove(at);
+        let Some(command) = path.last().copied() else { return (path, args) };
+        let positional = flags::without_flags(&args, &path);
+        let Some(next) = positional.first().and_then(|arg| child(command, arg)) else { return (path, args) };
+        if let Some(index) = flags::first_positional(&args, &path) {
+            args.remove(index);
         }
         path.push(next);
     }
 }
 
 /// Finds a subcommand by exact name or unique prefix. Hidden and oxetcd-only commands need their full name, so that every prefix resolves as it does in the Go tool.
-fn child(command: &'static Command, word: &str) -> Option<&'static Command> {
-    if let Some(exact) = command.commands.iter().find(|c| c.name() == word) {
+fn child(command: &'static Command, arg: &str) -> Option<&'static Command> {
+    if let Some(exact) = command.commands.iter().find(|c| c.name() == arg) {
         return Some(exact);
     }
-    let mut matches = command.commands.iter().filter(|c| !c.hidden && !c.is_ours && c.name().starts_with(word));
-    matches.next().filter(|_| matches.next().is_none() && !word.is_empty())
+    let mut matches = command.commands.iter().filter(|c| !c.hidden && !c.is_extension && c.name().starts_with(arg));
+    matches.next().filter(|_| matches.next().is_none() && !arg.is_empty())
 }
 
 /// Prints a hint with the replacement if one of `args` is a removed command or flag.
-fn tell_former(program: &Program, path: &[&Command], words: &[&str]) {
-    let command = path_text(path.get(1..).unwrap_or_default());
-    let row = |old: &str| program.former.iter().find(|(row, _)| *row == old);
-    for old in words {
+fn hint_removed(program: &Program, path: &[&Command], args: &[&str]) {
+    let command = command_path(path.get(1..).unwrap_or_default());
+    let row = |old: &str| program.removed.iter().find(|(row, _)| *row == old);
+    for old in args {
         if let Some((_, new)) = row(&format!("{command} {old}")).or_else(|| row(old)) {
             return advice::hint(format!("{old} was removed; replacement: {new}"));
         }
@@ -316,29 +316,29 @@ fn unknown_flag(text: &str) -> Option<String> {
     text.strip_prefix("unknown flag: ").map(str::to_owned).or(short.map(|short| format!("-{short}")))
 }
 
-fn unknown_command(program: &'static Program, word: &str, words: &[OsString]) -> u8 {
+fn unknown_command(program: &'static Program, arg: &str, args: &[OsString]) -> u8 {
     let root = program.root.name();
-    if word.is_empty() {
+    if arg.is_empty() {
         return print_help(program, &[&program.root]);
     }
-    let mut text = format!("unknown command {} for \"{root}\"", go::quote(word));
-    let close: Vec<&str> = program
+    let mut text = format!("unknown command {} for \"{root}\"", go::quote(arg));
+    let suggestions: Vec<&str> = program
         .root
         .commands
         .iter()
-        .filter(|c| !c.hidden && !c.is_ours)
+        .filter(|c| !c.hidden && !c.is_extension)
         .map(Command::name)
-        .filter(|name| distance(word, name) <= SUGGESTED_DISTANCE || name.starts_with(&word.to_lowercase()))
+        .filter(|name| distance(arg, name) <= SUGGESTED_DISTANCE || name.starts_with(&arg.to_lowercase()))
         .collect();
-    if !close.is_empty() {
+    if !suggestions.is_empty() {
         text += "\n\nDid you mean this?\n";
-        close.iter().for_each(|name| text += &format!("\t{name}\n"));
+        suggestions.iter().for_each(|name| text += &format!("\t{name}\n"));
     }
-    tell(format!("Error: {text}\nRun '{root} --help' for usage."));
-    program.repeats_errors.tell(&text);
+    eprint_line(format!("Error: {text}\nRun '{root} --help' for usage."));
+    program.repeats_errors.print(&text);
     // Also check the flags, because an unknown flag may have consumed the command name as its value.
-    let flags = words.iter().filter_map(|word| word.to_str()).filter(|word| word.starts_with('-'));
-    tell_former(program, &[], &[word].into_iter().chain(flags).collect::<Vec<_>>());
+    let flags = args.iter().filter_map(|arg| arg.to_str()).filter(|arg| arg.starts_with('-'));
+    hint_removed(program, &[], &[arg].into_iter().chain(flags).collect::<Vec<_>>());
     1
 }
 
@@ -362,11 +362,11 @@ fn distance(a: &str, b: &str) -> usize {
     row.last().copied().unwrap_or_default()
 }
 
-fn misuse(program: &Program, path: &[&'static Command], text: &str) -> u8 {
-    tell(format!("Error: {text}\n{}", usage(program, path)));
-    program.repeats_errors.tell(text);
+fn usage_error(program: &Program, path: &[&'static Command], text: &str) -> u8 {
+    eprint_line(format!("Error: {text}\n{}", usage(program, path)));
+    program.repeats_errors.print(text);
     if let Some(flag) = unknown_flag(text) {
-        tell_former(program, path, &[&flag]);
+        hint_removed(program, path, &[&flag]);
     }
     1
 }
@@ -381,11 +381,11 @@ pub fn print_help(program: &Program, path: &[&'static Command]) -> u8 {
 /// # Errors
 /// Fails if stdout cannot be written. An unknown topic is reported on stderr but is not an error.
 pub fn help_command(call: &mut Call) -> Result<(), Exit> {
-    let words: Vec<OsString> = (0..call.args().len()).map(|i| OsString::from(call.arg(i))).collect();
-    let shown: Vec<String> = (0..call.args().len()).map(|i| format!("`{}`", call.arg(i))).collect();
-    let (path, rest) = find(call.program, words);
+    let args: Vec<OsString> = (0..call.args().len()).map(|i| OsString::from(call.arg(i))).collect();
+    let quoted: Vec<String> = (0..call.args().len()).map(|i| format!("`{}`", call.arg(i))).collect();
+    let (path, rest) = find(call.program, args);
     if path.len() == 1 && !rest.is_empty() {
-        tell(format!("Unknown help topic [{}]\n{}", shown.join(" "), usage(call.program, &path)));
+        eprint_line(format!("Unknown help topic [{}]\n{}", quoted.join(" "), usage(call.program, &path)));
         return Ok(());
     }
     print(help::help(call.program, &path))
@@ -396,17 +396,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_beginning_calls_what_gos_tool_has() {
+    fn prefixes_match_only_commands_of_the_go_tool() {
         static PARENT: Command = Command {
             commands: &[
                 Command { usage: "save FILE", ..Command::EMPTY },
                 Command { usage: "status FILE", hidden: true, ..Command::EMPTY },
-                Command { usage: "top", is_ours: true, ..Command::EMPTY },
+                Command { usage: "top", is_extension: true, ..Command::EMPTY },
                 Command { usage: "txn", ..Command::EMPTY },
             ],
             ..Command::EMPTY
         };
-        for (word, called) in [
+        for (arg, expected) in [
             ("s", Some("save")),
             ("st", None),
             ("status", Some("status")),
@@ -415,12 +415,12 @@ mod tests {
             ("top", Some("top")),
             ("", None),
         ] {
-            assert_eq!(child(&PARENT, word).map(Command::name), called, "{word:?}");
+            assert_eq!(child(&PARENT, arg).map(Command::name), expected, "{arg:?}");
         }
     }
 
     #[test]
-    fn distances_count_edits_without_case() {
+    fn edit_distance_ignores_case() {
         assert_eq!(distance("set", "get"), 1);
         assert_eq!(distance("Get", "get"), 0);
         assert_eq!(distance("", "abc"), 3);

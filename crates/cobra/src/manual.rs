@@ -44,8 +44,8 @@ pub fn manual(program: &Program, version: &str, page: &Page) -> String {
         if !rows.is_empty() {
             put!(out, ".SH {heading}");
         }
-        for (what, meaning) in rows {
-            put!(out, ".TP\n.B {}\n{}", roff(what), roff(meaning));
+        for (term, meaning) in rows {
+            put!(out, ".TP\n.B {}\n{}", roff(term), roff(meaning));
         }
     }
     let others: Vec<String> = page.see_also.iter().map(|other| format!(".BR {} (1)", roff(other))).collect();
@@ -60,9 +60,9 @@ fn sorted(command: &Command) -> Vec<&'static Command> {
 }
 
 /// Renders the man page sections of a command and its subcommands.
-fn section(out: &mut String, before: &str, command: &Command) {
+fn section(out: &mut String, parent: &str, command: &Command) {
     if command.run.is_some() {
-        put!(out, ".SS {} {}", roff(before), roff(command.usage));
+        put!(out, ".SS {} {}", roff(parent), roff(command.usage));
         let about = if command.long.is_empty() { command.short } else { command.long };
         paragraphs(out, about.trim_end().split("\n\n"));
         flags(out, command.flags);
@@ -75,8 +75,8 @@ fn section(out: &mut String, before: &str, command: &Command) {
             put!(out, ".fi");
         }
     }
-    let here = format!("{before} {}", command.name());
-    sorted(command).into_iter().for_each(|inner| section(out, &here, inner));
+    let path = format!("{parent} {}", command.name());
+    sorted(command).into_iter().for_each(|inner| section(out, &path, inner));
 }
 
 fn paragraphs<'a>(out: &mut String, texts: impl Iterator<Item = &'a str>) {
@@ -134,13 +134,13 @@ mod tests {
             ..Command::EMPTY
         },
         groups: &[],
-        pointer: "",
-        repeats_errors: crate::Repeats::Never,
-        former: &[],
+        help_footer: "",
+        repeats_errors: crate::RepeatError::Never,
+        removed: &[],
     };
 
     #[test]
-    fn a_page_has_every_command_and_flag_that_is_shown() {
+    fn man_page_lists_visible_commands_and_flags() {
         let about = Page {
             about: "does",
             description: &["One.", "Two."],

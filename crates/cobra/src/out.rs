@@ -9,7 +9,7 @@ use std::fmt::Display;
 use std::io::{self, BufWriter, ErrorKind, StdoutLock, Write as _};
 
 /// Offset that a shell adds to the signal number to form the exit status of a killed process.
-const SIGNALLED: i32 = 128;
+const SIGNAL_EXIT_BASE: i32 = 128;
 
 /// Prints to stdout and flushes.
 ///
@@ -29,14 +29,14 @@ pub fn print_line(text: impl Display) -> Result<(), Exit> {
 }
 
 /// Prints a line to standard error.
-pub fn tell(text: impl Display) {
-    tell_bare(format!("{text}\n"));
+pub fn eprint_line(text: impl Display) {
+    eprint(format!("{text}\n"));
 }
 
 /// Prints to stderr without a trailing newline.
-pub fn tell_bare(text: impl AsRef<[u8]>) {
+pub fn eprint(text: impl AsRef<[u8]>) {
     match io::stderr().lock().write_all(text.as_ref()) {
-        Err(e) if e.kind() == ErrorKind::BrokenPipe => end_by_sigpipe(),
+        Err(e) if e.kind() == ErrorKind::BrokenPipe => exit_with_sigpipe(),
         // Other errors cannot be reported, because stderr itself failed.
         Ok(()) | Err(_) => {}
     }
@@ -72,24 +72,24 @@ impl Out {
     ///
     /// # Errors
     /// As [`Out::line`].
-    pub fn done(&mut self) -> Result<(), Exit> {
+    pub fn flush(&mut self) -> Result<(), Exit> {
         self.0.flush().map_err(|e| failed(&e))
     }
 }
 
 fn failed(e: &io::Error) -> Exit {
     if e.kind() == ErrorKind::BrokenPipe {
-        end_by_sigpipe();
+        exit_with_sigpipe();
     }
-    Exit::error(format!("write to standard output: {}", go::os_text(e)))
+    Exit::error(format!("write to standard output: {}", go::format_os_error(e)))
 }
 
 /// Terminates the process with SIGPIPE, the status that shell pipelines expect.
-fn end_by_sigpipe() -> ! {
+fn exit_with_sigpipe() -> ! {
     // PID 1 does not receive signals that it has no handler for, so it exits with the equivalent code.
     if std::process::id() != 1 {
         // This does not return, because SIGPIPE's default action terminates the process.
         drop(emulate_default_handler(SIGPIPE));
     }
-    std::process::exit(SIGNALLED + SIGPIPE)
+    std::process::exit(SIGNAL_EXIT_BASE + SIGPIPE)
 }

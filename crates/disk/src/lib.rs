@@ -11,7 +11,7 @@
 mod real;
 mod sim;
 
-pub use real::{RealDisk, is_only_user};
+pub use real::{RealDisk, is_only_open_handle};
 pub use sim::{BAD_SECTOR, Crash, Fault, SimDisk, SimOptions};
 
 /// Returns whether the error means that the disk is full or the user's quota is exceeded.
@@ -89,7 +89,7 @@ pub trait File: Send + Sync {
     /// Reads at most `buf.len()` bytes at `offset`; fewer only at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Fills `buf` from `offset` without blocking on the device. Returns `false` if the data is not in the kernel's page cache or the platform does not support non-blocking reads.
-    fn read_at_once(&self, buf: &mut [u8], offset: u64) -> io::Result<bool>;
+    fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool>;
     /// Writes all of `buf` at `offset`, growing the file if needed.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Makes content and length durable (`fdatasync`).

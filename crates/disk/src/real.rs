@@ -13,17 +13,17 @@ use std::sync::Arc;
 /// A `Disk` backed by the operating system's file systems.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk {
-    lazy: bool,
+    no_sync: bool,
 }
 
 impl RealDisk {
     pub fn shared() -> SharedDisk {
-        Arc::new(RealDisk { lazy: false })
+        Arc::new(RealDisk { no_sync: false })
     }
 
     /// Returns a disk that skips every sync (`--unsafe-no-fsync`). A machine crash can then lose data.
     pub fn without_sync() -> SharedDisk {
-        Arc::new(RealDisk { lazy: true })
+        Arc::new(RealDisk { no_sync: true })
     }
 }
 
@@ -60,13 +60,13 @@ impl Disk for RealDisk {
     fn create_dir_all(&self, path: &Path, mode: u32) -> io::Result<()> {
         let missing = path.ancestors().take_while(|p| !p.as_os_str().is_empty() && !p.exists()).collect::<Vec<_>>();
         fs::DirBuilder::new().recursive(true).mode(mode).create(path)?;
-        for made in missing.into_iter().rev() {
+        for created in missing.into_iter().rev() {
             // The parent of a bare file name is the empty path, which system calls reject.
-            let parent = made.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+            let parent = created.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
             match self.sync_dir(parent) {
                 // Permissions can allow creating entries in a directory without allowing it to be opened for a sync.
                 Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {}
-                outcome => outcome?,
+                result => result?,
             }
         }
         Ok(())
@@ -85,7 +85,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        if self.lazy { Ok(()) } else { fs::File::open(path)?.sync_all() }
+        if self.no_sync { Ok(()) } else { fs::File::open(path)?.sync_all() }
     }
 
     fn available(&self, path: &Path) -> io::Result<u64> {
@@ -110,7 +110,7 @@ impl File for RealFile {
         Ok(done)
     }
 
-    fn read_at_once(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
+    fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
         let len = buf.len();
         match rustix::io::preadv2(&self.0, &mut [io::IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
             Ok(n) => Ok(n == len),
@@ -125,11 +125,11 @@ impl File for RealFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        if self.1.lazy { Ok(()) } else { self.0.sync_data() }
+        if self.1.no_sync { Ok(()) } else { self.0.sync_data() }
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        if self.1.lazy { Ok(()) } else { self.0.sync_all() }
+        if self.1.no_sync { Ok(()) } else { self.0.sync_all() }
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -146,7 +146,7 @@ impl File for RealFile {
         if from >= len {
             return Ok(());
         }
-        match unless_interrupted(|| rustix::fs::fallocate(&self.0, FallocateFlags::empty(), from, len - from)) {
+        match retry_on_eintr(|| rustix::fs::fallocate(&self.0, FallocateFlags::empty(), from, len - from)) {
             Ok(()) => Ok(()),
             // Like Go etcd, fall back to extending the file if `fallocate` is unsupported or keeps being interrupted.
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) if self.len()? < len => self.set_len(len),
@@ -157,7 +157,7 @@ impl File for RealFile {
 
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        unless_interrupted(|| rustix::fs::fallocate(&self.0, flags, offset, len)).map_err(|e| match e {
+        retry_on_eintr(|| rustix::fs::fallocate(&self.0, flags, offset, len)).map_err(|e| match e {
             rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS => io::ErrorKind::Unsupported.into(),
             other => other.into(),
         })
@@ -167,8 +167,8 @@ impl File for RealFile {
         // Write in small chunks, because Linux sizes page cache folios to the write, and each later write or sync walks all blocks of its folio.
         static ZEROS: [u8; 16 << 10] = [0; _];
         let end = offset + len;
-        let piece = |at: u64| &ZEROS[..(end - at).min(ZEROS.len() as u64) as usize];
-        (offset..end).step_by(ZEROS.len()).try_for_each(|at| self.write_at(piece(at), at))
+        let chunk = |at: u64| &ZEROS[..(end - at).min(ZEROS.len() as u64) as usize];
+        (offset..end).step_by(ZEROS.len()).try_for_each(|at| self.write_at(chunk(at), at))
     }
 
     fn evict(&self) {
@@ -193,11 +193,11 @@ impl File for RealFile {
 }
 
 /// Maximum number of attempts for a system call that fails with `EINTR`. CPU profiling sends 100 signals per second, and some file systems abort the call on each one.
-const TRIES: usize = 100;
+const MAX_EINTR_ATTEMPTS: usize = 100;
 
-fn unless_interrupted(mut call: impl FnMut() -> rustix::io::Result<()>) -> rustix::io::Result<()> {
-    let outcome = (0..TRIES).map(|_| call()).find(|outcome| !matches!(outcome, Err(Errno::INTR)));
-    outcome.unwrap_or(Err(Errno::INTR))
+fn retry_on_eintr(mut call: impl FnMut() -> rustix::io::Result<()>) -> rustix::io::Result<()> {
+    let result = (0..MAX_EINTR_ATTEMPTS).map(|_| call()).find(|result| !matches!(result, Err(Errno::INTR)));
+    result.unwrap_or(Err(Errno::INTR))
 }
 
 fn flock(file: &fs::File, operation: FlockOperation) -> io::Result<bool> {
@@ -212,11 +212,11 @@ fn flock(file: &fs::File, operation: FlockOperation) -> io::Result<bool> {
 ///
 /// # Errors
 /// Fails if the file system does not support file leases.
-pub fn is_only_user(file: &fs::File) -> io::Result<bool> {
+pub fn is_only_open_handle(file: &fs::File) -> io::Result<bool> {
     // Linux grants a write lease only if no other handle is open. If the file is opened during the brief lease, the kernel signals this process. Request SIGURG, which is ignored, because the default SIGIO would terminate the process.
-    with_number(file, F_SETSIG, libc::SIGURG)?;
-    match with_number(file, libc::F_SETLEASE, libc::F_WRLCK) {
-        Ok(()) => with_number(file, libc::F_SETLEASE, libc::F_UNLCK).map(|()| true),
+    fcntl_int(file, F_SETSIG, libc::SIGURG)?;
+    match fcntl_int(file, libc::F_SETLEASE, libc::F_WRLCK) {
+        Ok(()) => fcntl_int(file, libc::F_SETLEASE, libc::F_UNLCK).map(|()| true),
         Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(false),
         Err(e) => Err(e),
     }
@@ -226,9 +226,9 @@ pub fn is_only_user(file: &fs::File) -> io::Result<bool> {
 const F_SETSIG: libc::c_int = 10;
 
 /// Calls `fcntl` with an integer argument.
-fn with_number(file: &fs::File, call: libc::c_int, number: libc::c_int) -> io::Result<()> {
+fn fcntl_int(file: &fs::File, cmd: libc::c_int, arg: libc::c_int) -> io::Result<()> {
     // SAFETY: the descriptor is open for the call's duration (borrowed from `file`), and no pointer is passed.
-    match unsafe { libc::fcntl(file.as_raw_fd(), call, number) } {
+    match unsafe { libc::fcntl(file.as_raw_fd(), cmd, arg) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
@@ -244,8 +244,8 @@ fn ofd_lock(file: &fs::File, kind: libc::c_int) -> io::Result<bool> {
         l_pid: 0,
     };
     // SAFETY: the descriptor is open for the call's duration (borrowed from `file`), and `lock` is a valid, initialized `struct flock` that the kernel only reads for `F_OFD_SETLK`.
-    let outcome = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) };
-    if outcome == 0 {
+    let result = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) };
+    if result == 0 {
         return Ok(true);
     }
     let e = io::Error::last_os_error();

@@ -45,7 +45,7 @@ pub enum Fault {
     /// Reads of this file that cover the offset fail.
     Read { path: PathBuf, offset: u64 },
     /// Simulates an empty page cache: every non-blocking read returns `false`.
-    Cold,
+    ColdCache,
     /// Makes `File::evict` take effect, which discards cached data that a failed sync did not persist.
     Evict,
     /// Limits the remaining free space to this many bytes.
@@ -56,10 +56,10 @@ pub enum Fault {
 
 #[derive(Clone, Debug, Default)]
 struct Inode {
-    now: Vec<u8>,
+    current: Vec<u8>,
     synced: Vec<u8>,
     /// Pages that a failed sync marked clean without persisting them.
-    forgotten: BTreeSet<usize>,
+    failed_pages: BTreeSet<usize>,
     mode: u32,
     ofd: Option<u64>,
     flock_exclusive: Option<u64>,
@@ -165,7 +165,7 @@ impl SimDisk {
             Fault::Write { after } => s.fail_write = Some(after),
             Fault::FullWrite { after } => s.full_write = Some(after),
             Fault::Read { path, offset } => s.bad_reads.push((path, offset)),
-            Fault::Cold => s.cold = true,
+            Fault::ColdCache => s.cold = true,
             Fault::Evict => s.evicts = true,
             Fault::Full(bytes) => s.limit = s.used().saturating_add(bytes),
             Fault::Heal => {
@@ -187,30 +187,30 @@ impl SimDisk {
         let Some(Node::File(id)) = s.names.get(path).copied() else { return false };
         let Some(inode) = s.inodes.get_mut(&id) else { return false };
         let at = offset as usize;
-        for content in [&mut inode.now, &mut inode.synced] {
+        for content in [&mut inode.current, &mut inode.synced] {
             if let Some(byte) = content.get_mut(at) {
                 *byte ^= xor;
             }
         }
-        at < inode.now.len()
+        at < inode.current.len()
     }
 
     /// Returns the contents of a file, including unsynced writes.
     pub fn read_whole(&self, path: &Path) -> Option<Vec<u8>> {
         let s = self.state();
         match s.names.get(path)? {
-            Node::File(id) => s.inodes.get(id).map(|i| i.now.clone()),
+            Node::File(id) => s.inodes.get(id).map(|i| i.current.clone()),
             Node::Dir => None,
         }
     }
 
     /// Returns the offset of the first byte whose write was lost by a failed sync. Reads return the new value, but the disk keeps the old one, regardless of later syncs, until the page is written again.
-    pub fn stranded(&self, path: &Path) -> Option<u64> {
+    pub fn first_lost_write(&self, path: &Path) -> Option<u64> {
         let s = self.state();
         let Node::File(id) = s.names.get(path)? else { return None };
-        let Inode { now, synced, forgotten, .. } = s.inodes.get(id)?;
-        let mut bytes = forgotten.iter().flat_map(|page| page * PAGE..now.len().min((page + 1) * PAGE));
-        bytes.find(|at| now[*at] != synced.get(*at).copied().unwrap_or(0)).map(|at| at as u64)
+        let Inode { current, synced, failed_pages, .. } = s.inodes.get(id)?;
+        let mut bytes = failed_pages.iter().flat_map(|page| page * PAGE..current.len().min((page + 1) * PAGE));
+        bytes.find(|at| current[*at] != synced.get(*at).copied().unwrap_or(0)).map(|at| at as u64)
     }
 
     /// Returns the paths of all files.
@@ -226,14 +226,14 @@ fn pages(bytes: std::ops::Range<usize>) -> std::ops::Range<usize> {
 
 impl Inode {
     /// Marks the pages that cover `bytes` dirty, so that the next sync persists them.
-    fn touched(&mut self, bytes: std::ops::Range<usize>) {
+    fn mark_dirty(&mut self, bytes: std::ops::Range<usize>) {
         let touched = pages(bytes);
-        self.forgotten.retain(|page| !touched.contains(page));
+        self.failed_pages.retain(|page| !touched.contains(page));
     }
 
     fn sync(&mut self) {
-        let before = std::mem::replace(&mut self.synced, self.now.clone());
-        for page in &self.forgotten {
+        let before = std::mem::replace(&mut self.synced, self.current.clone());
+        for page in &self.failed_pages {
             let end = ((page + 1) * PAGE).min(self.synced.len());
             for at in (page * PAGE).min(end)..end {
                 self.synced[at] = before.get(at).copied().unwrap_or(0);
@@ -242,9 +242,9 @@ impl Inode {
     }
 
     fn evict(&mut self) {
-        for page in std::mem::take(&mut self.forgotten) {
-            for at in page * PAGE..self.now.len().min((page + 1) * PAGE) {
-                self.now[at] = self.synced.get(at).copied().unwrap_or(0);
+        for page in std::mem::take(&mut self.failed_pages) {
+            for at in page * PAGE..self.current.len().min((page + 1) * PAGE) {
+                self.current[at] = self.synced.get(at).copied().unwrap_or(0);
             }
         }
     }
@@ -253,8 +253,8 @@ impl Inode {
         let bytes = |content: &[u8], page: usize| {
             content.get(page * PAGE..).map_or(Vec::new(), |rest| rest[..PAGE.min(rest.len())].to_vec())
         };
-        let dirty = pages(0..self.now.len()).filter(|page| bytes(&self.now, *page) != bytes(&self.synced, *page));
-        self.forgotten.extend(dirty.collect::<Vec<_>>());
+        let dirty = pages(0..self.current.len()).filter(|page| bytes(&self.current, *page) != bytes(&self.synced, *page));
+        self.failed_pages.extend(dirty.collect::<Vec<_>>());
     }
 }
 
@@ -280,7 +280,7 @@ fn drop_unreachable(names: &mut BTreeMap<PathBuf, Node>) {
 }
 
 impl State {
-    fn coin(&mut self) -> bool {
+    fn random_bool(&mut self) -> bool {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.random;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -290,7 +290,7 @@ impl State {
 
     fn used(&self) -> u64 {
         let named = self.names.values().filter_map(|n| if let Node::File(id) = n { self.inodes.get(id) } else { None });
-        named.map(|i| i.now.len() as u64).sum()
+        named.map(|i| i.current.len() as u64).sum()
     }
 
     /// Counts a mutating operation. Fails once the scheduled crash point is reached.
@@ -306,7 +306,7 @@ impl State {
         Ok(())
     }
 
-    fn look(&self) -> io::Result<()> {
+    fn check_not_crashed(&self) -> io::Result<()> {
         if self.crashed { Err(crashed()) } else { Ok(()) }
     }
 
@@ -336,15 +336,15 @@ impl State {
             Crash::Keep => {}
             Crash::Lose => {
                 self.names = self.synced_names.clone();
-                self.inodes.values_mut().for_each(|i| i.now = i.synced.clone());
+                self.inodes.values_mut().for_each(|i| i.current = i.synced.clone());
             }
             Crash::Random => self.reboot_random(),
         }
         drop_unreachable(&mut self.names);
         for inode in self.inodes.values_mut() {
             if crash != Crash::Keep {
-                inode.synced = inode.now.clone();
-                inode.forgotten.clear();
+                inode.synced = inode.current.clone();
+                inode.failed_pages.clear();
             }
             inode.ofd = None;
             inode.flock_exclusive = None;
@@ -370,8 +370,8 @@ impl State {
     fn reboot_random(&mut self) {
         let mut paths: Vec<PathBuf> = self.names.keys().chain(self.synced_names.keys()).cloned().collect();
         let mut names = self.synced_names.clone();
-        for (from, to) in self.moves() {
-            if self.coin()
+        for (from, to) in self.unsynced_renames() {
+            if self.random_bool()
                 && let Some(node) = names.remove(&from)
             {
                 names.insert(to.clone(), node);
@@ -379,9 +379,9 @@ impl State {
             paths.retain(|path| *path != from && *path != to);
         }
         for path in paths {
-            let (now, synced) = (self.names.get(&path).copied(), self.synced_names.get(&path).copied());
-            if now != synced && self.coin() {
-                match now {
+            let (current, synced) = (self.names.get(&path).copied(), self.synced_names.get(&path).copied());
+            if current != synced && self.random_bool() {
+                match current {
                     Some(node) => drop(names.insert(path, node)),
                     None => drop(names.remove(&path)),
                 }
@@ -395,7 +395,7 @@ impl State {
     }
 
     /// Returns the unsynced renames whose source was durable and whose source and target names have not been reused since.
-    fn moves(&self) -> Vec<(PathBuf, PathBuf)> {
+    fn unsynced_renames(&self) -> Vec<(PathBuf, PathBuf)> {
         let is_move = |(from, to): &&(PathBuf, PathBuf)| {
             let moved = self.synced_names.get(from);
             let once = self.renamed.iter().filter(|(a, b)| [a, b].iter().any(|p| [from, to].contains(p))).count() == 1;
@@ -407,22 +407,22 @@ impl State {
     /// Simulates torn writes by randomly keeping or discarding each unsynced sector and an unsynced length change.
     fn tear(&mut self, id: u64) {
         let Some(inode) = self.inodes.get(&id).cloned() else { return };
-        if inode.now == inode.synced {
+        if inode.current == inode.synced {
             return;
         }
         let mut content = inode.synced.clone();
-        if inode.now.len() != content.len() && self.coin() {
-            content.resize(inode.now.len(), 0);
+        if inode.current.len() != content.len() && self.random_bool() {
+            content.resize(inode.current.len(), 0);
         }
         for start in (0..content.len()).step_by(SECTOR) {
-            let end = (start + SECTOR).min(content.len()).min(inode.now.len());
-            let dirty = start < end && content[start..end] != inode.now[start..end];
-            if dirty && !inode.forgotten.contains(&(start / PAGE)) && self.coin() {
-                content[start..end].copy_from_slice(&inode.now[start..end]);
+            let end = (start + SECTOR).min(content.len()).min(inode.current.len());
+            let dirty = start < end && content[start..end] != inode.current[start..end];
+            if dirty && !inode.failed_pages.contains(&(start / PAGE)) && self.random_bool() {
+                content[start..end].copy_from_slice(&inode.current[start..end]);
             }
         }
         if let Some(i) = self.inodes.get_mut(&id) {
-            i.now = content;
+            i.current = content;
         }
     }
 }
@@ -430,7 +430,7 @@ impl State {
 impl Disk for SimDisk {
     fn open(&self, path: &Path, options: OpenOptions) -> io::Result<Box<dyn File>> {
         let mut s = self.state();
-        s.look()?;
+        s.check_not_crashed()?;
         let inode = match s.names.get(path).copied() {
             Some(Node::Dir) => return Err(io::Error::other(format!("{} is a directory", path.display()))),
             Some(Node::File(_)) if options.create_new => return Err(io::ErrorKind::AlreadyExists.into()),
@@ -462,12 +462,12 @@ impl Disk for SimDisk {
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
         let s = self.state();
-        s.look()?;
+        s.check_not_crashed()?;
         match s.names.get(path) {
             Some(Node::Dir) => Ok(Metadata { is_dir: true, len: 0, mode: 0o700 }),
             Some(Node::File(id)) => {
                 let inode = s.inodes.get(id).ok_or_else(|| not_found(path))?;
-                Ok(Metadata { is_dir: false, len: inode.now.len() as u64, mode: inode.mode })
+                Ok(Metadata { is_dir: false, len: inode.current.len() as u64, mode: inode.mode })
             }
             None => Err(not_found(path)),
         }
@@ -475,7 +475,7 @@ impl Disk for SimDisk {
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
         let s = self.state();
-        s.look()?;
+        s.check_not_crashed()?;
         if s.names.get(path) != Some(&Node::Dir) {
             return Err(not_found(path));
         }
@@ -485,7 +485,7 @@ impl Disk for SimDisk {
 
     fn create_dir_all(&self, path: &Path, _mode: u32) -> io::Result<()> {
         let mut s = self.state();
-        s.look()?;
+        s.check_not_crashed()?;
         let missing: Vec<PathBuf> =
             path.ancestors().take_while(|p| !s.names.contains_key(*p)).map(Path::to_path_buf).collect();
         for dir in missing.into_iter().rev() {
@@ -498,7 +498,7 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut s = self.state();
-        s.look()?;
+        s.check_not_crashed()?;
         let node = s.names.get(from).copied().ok_or_else(|| not_found(from))?;
         s.parent_is_dir(to)?;
         s.mutate()?;
@@ -530,7 +530,7 @@ impl Disk for SimDisk {
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         let mut s = self.state();
-        s.look()?;
+        s.check_not_crashed()?;
         match s.names.get(path) {
             Some(Node::File(_)) => {}
             _ => return Err(not_found(path)),
@@ -542,7 +542,7 @@ impl Disk for SimDisk {
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
         let mut s = self.state();
-        s.look()?;
+        s.check_not_crashed()?;
         if s.names.get(path) != Some(&Node::Dir) {
             return Err(not_found(path));
         }
@@ -553,7 +553,7 @@ impl Disk for SimDisk {
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         let mut s = self.state();
-        s.look()?;
+        s.check_not_crashed()?;
         s.mutate()?;
         if State::count_down(&mut s.fail_sync) {
             return Err(io::Error::other("injected sync failure"));
@@ -576,7 +576,7 @@ impl Disk for SimDisk {
 
     fn available(&self, _path: &Path) -> io::Result<u64> {
         let s = self.state();
-        s.look()?;
+        s.check_not_crashed()?;
         Ok(s.limit.saturating_sub(s.used()))
     }
 }
@@ -593,7 +593,7 @@ struct SimFile {
 impl SimFile {
     fn state(&self) -> io::Result<MutexGuard<'_, State>> {
         let s = self.disk.state();
-        s.look()?;
+        s.check_not_crashed()?;
         match s.generation == self.generation {
             true => Ok(s),
             false => Err(io::Error::other("stale file handle: opened before the simulated crash")),
@@ -609,13 +609,13 @@ impl SimFile {
         s.mutate()?;
         let (used, limit) = (s.used(), s.limit);
         let inode = self.inode(&mut s)?;
-        let old = inode.now.len() as u64;
+        let old = inode.current.len() as u64;
         if len > old && used + (len - old) > limit {
             return Err(io::ErrorKind::StorageFull.into());
         }
         if shrink || len > old {
-            inode.now.resize(len as usize, 0);
-            inode.touched(len.min(old) as usize..len.max(old) as usize);
+            inode.current.resize(len as usize, 0);
+            inode.mark_dirty(len.min(old) as usize..len.max(old) as usize);
         }
         Ok(())
     }
@@ -628,17 +628,17 @@ impl File for SimFile {
         if s.bad_reads.iter().any(|(path, at)| *path == self.path && covered.contains(at)) {
             return Err(io::Error::other(BAD_SECTOR));
         }
-        let content = &self.inode(&mut s)?.now;
+        let content = &self.inode(&mut s)?.current;
         let start = (offset as usize).min(content.len());
         let n = buf.len().min(content.len() - start);
         buf[..n].copy_from_slice(&content[start..start + n]);
         Ok(n)
     }
 
-    fn read_at_once(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
+    fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
         // Treat every third sector as absent from the page cache, so that misses are deterministic.
-        let there = !self.state()?.cold && !(offset / SECTOR as u64).is_multiple_of(3);
-        Ok(there && self.read_at(buf, offset)? == buf.len())
+        let cached = !self.state()?.cold && !(offset / SECTOR as u64).is_multiple_of(3);
+        Ok(cached && self.read_at(buf, offset)? == buf.len())
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
@@ -656,15 +656,15 @@ impl File for SimFile {
         let (used, limit) = (s.used(), s.limit);
         let inode = self.inode(&mut s)?;
         let end = offset as usize + buf.len();
-        let growth = end.saturating_sub(inode.now.len()) as u64;
+        let growth = end.saturating_sub(inode.current.len()) as u64;
         if growth > 0 && used + growth > limit {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        if end > inode.now.len() {
-            inode.now.resize(end, 0);
+        if end > inode.current.len() {
+            inode.current.resize(end, 0);
         }
-        inode.now[offset as usize..end].copy_from_slice(buf);
-        inode.touched(offset as usize..end);
+        inode.current[offset as usize..end].copy_from_slice(buf);
+        inode.mark_dirty(offset as usize..end);
         Ok(())
     }
 
@@ -687,7 +687,7 @@ impl File for SimFile {
 
     fn len(&self) -> io::Result<u64> {
         let mut s = self.state()?;
-        Ok(self.inode(&mut s)?.now.len() as u64)
+        Ok(self.inode(&mut s)?.current.len() as u64)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -702,10 +702,10 @@ impl File for SimFile {
         let mut s = self.state()?;
         s.mutate()?;
         let inode = self.inode(&mut s)?;
-        let start = (offset as usize).min(inode.now.len());
-        let end = ((offset + len) as usize).min(inode.now.len());
-        inode.now[start..end].fill(0);
-        inode.touched(start..end);
+        let start = (offset as usize).min(inode.current.len());
+        let end = ((offset + len) as usize).min(inode.current.len());
+        inode.current[start..end].fill(0);
+        inode.mark_dirty(start..end);
         Ok(())
     }
 
@@ -788,7 +788,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_and_names_not_synced_are_lost() {
+    fn crash_loses_unsynced_data_and_renames() {
         let (sim, disk) = disk();
         let path = Path::new("/d/f");
         let file = disk.open(path, OpenOptions::create()).unwrap();
@@ -804,7 +804,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_failed_sync_should_have_written_no_later_one_writes() {
+    fn later_sync_does_not_persist_pages_of_failed_sync() {
         let (sim, disk) = disk();
         let path = Path::new("/d/f");
         let file = disk.open(path, OpenOptions::create()).unwrap();
@@ -817,23 +817,23 @@ mod tests {
         file.write_at(&[3], PAGE as u64).unwrap();
         file.sync_data().unwrap();
         assert_eq!(sim.read_whole(path).unwrap()[..2], [2, 2]);
-        assert_eq!(sim.stranded(path), Some(0));
+        assert_eq!(sim.first_lost_write(path), Some(0));
         sim.reboot(Crash::Lose);
-        assert_eq!(sim.stranded(path), None);
-        let there = sim.read_whole(path).unwrap();
-        assert_eq!([0, PAGE, PAGE + 1, 2 * PAGE].map(|at| there[at]), [1, 3, 2, 1], "a page that is dirtied again must be persisted in full");
+        assert_eq!(sim.first_lost_write(path), None);
+        let contents = sim.read_whole(path).unwrap();
+        assert_eq!([0, PAGE, PAGE + 1, 2 * PAGE].map(|at| contents[at]), [1, 3, 2, 1], "a page that is dirtied again must be persisted in full");
     }
 
     /// ext4, xfs, btrfs and zfs all commit a rename as one atomic change.
     #[test]
-    fn a_crash_undoes_a_rename_as_a_whole_or_not_at_all() {
-        let whole = [(None, b"new".to_vec()), (Some(b"new".to_vec()), b"old".to_vec())];
-        assert_eq!(outcomes_of_a_rename(false), whole);
+    fn rename_is_atomic_across_crash() {
+        let expected = [(None, b"new".to_vec()), (Some(b"new".to_vec()), b"old".to_vec())];
+        assert_eq!(rename_outcomes(false), expected);
         // The rename is also atomic if the process exited before the machine crashed.
-        assert_eq!(outcomes_of_a_rename(true), whole);
+        assert_eq!(rename_outcomes(true), expected);
     }
 
-    fn outcomes_of_a_rename(process_ended: bool) -> Vec<(Option<Vec<u8>>, Vec<u8>)> {
+    fn rename_outcomes(process_exited: bool) -> Vec<(Option<Vec<u8>>, Vec<u8>)> {
         let mut outcomes = BTreeSet::new();
         for seed in 0..64 {
             let sim = SimDisk::new(SimOptions { seed, capacity: 1 << 20 });
@@ -847,7 +847,7 @@ mod tests {
             }
             disk.sync_dir(dir).unwrap();
             disk.rename(from, to).unwrap();
-            if process_ended {
+            if process_exited {
                 sim.reboot(Crash::Keep);
             }
             sim.reboot(Crash::Random);
@@ -857,7 +857,7 @@ mod tests {
     }
 
     #[test]
-    fn the_countdown_crash_stops_everything_until_reboot() {
+    fn scheduled_crash_fails_all_operations_until_reboot() {
         let (sim, disk) = disk();
         let file = disk.open(Path::new("/d/f"), OpenOptions::create()).unwrap();
         sim.crash_after(1);
@@ -869,8 +869,8 @@ mod tests {
 
     #[test]
     fn locks_exclude_other_handles_of_the_same_kind_only() {
-        let folder = std::env::temp_dir().join(format!("oxetcd-disk-{}", std::process::id()));
-        for (disk, dir) in [(disk().1, PathBuf::from("/d")), (crate::RealDisk::shared(), folder)] {
+        let temp_dir = std::env::temp_dir().join(format!("oxetcd-disk-{}", std::process::id()));
+        for (disk, dir) in [(disk().1, PathBuf::from("/d")), (crate::RealDisk::shared(), temp_dir)] {
             disk.create_dir_all(&dir, 0o700).unwrap();
             let a = disk.open(&dir.join("f"), OpenOptions::create()).unwrap();
             let b = disk.open(&dir.join("f"), OpenOptions::write()).unwrap();
@@ -884,9 +884,9 @@ mod tests {
     }
 
     #[test]
-    fn both_disks_answer_alike() {
-        let folder = std::env::temp_dir().join(format!("oxetcd-port-{}", std::process::id()));
-        for (disk, dir) in [(disk().1, PathBuf::from("/d")), (crate::RealDisk::shared(), folder)] {
+    fn real_and_simulated_disks_behave_the_same() {
+        let temp_dir = std::env::temp_dir().join(format!("oxetcd-port-{}", std::process::id()));
+        for (disk, dir) in [(disk().1, PathBuf::from("/d")), (crate::RealDisk::shared(), temp_dir)] {
             disk.create_dir_all(&dir.join("x/y"), 0o700).unwrap();
             let file = disk.open(&dir.join("x/f"), OpenOptions::create_new()).unwrap();
             let again = disk.open(&dir.join("x/f"), OpenOptions::create_new()).err().unwrap();
@@ -910,7 +910,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_refuses_new_space_only() {
+    fn full_disk_rejects_only_writes_that_grow_a_file() {
         let (sim, disk) = disk();
         let file = disk.open(Path::new("/d/f"), OpenOptions::create()).unwrap();
         file.allocate(1024).unwrap();

@@ -8,15 +8,15 @@ fn main() -> ExitCode {
     let check = std::env::args().nth(1).as_deref() == Some("--check");
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut stale = false;
-    for (path, fresh) in DOCUMENTS {
-        let fresh = fresh();
-        if std::fs::read_to_string(root.join(path)).ok().as_ref() == Some(&fresh) {
+    for (path, generate) in DOCUMENTS {
+        let generated = generate();
+        if std::fs::read_to_string(root.join(path)).ok().as_ref() == Some(&generated) {
             continue;
         }
         if check {
             eprintln!("{path} is stale: run `cargo run -p xtask -- docs`");
             stale = true;
-        } else if let Err(e) = std::fs::write(root.join(path), fresh) {
+        } else if let Err(e) = std::fs::write(root.join(path), generated) {
             eprintln!("{path}: {e}");
             stale = true;
         }

@@ -20,7 +20,7 @@ pub fn host_of(endpoint: &str) -> Option<String> {
 ///
 /// # Errors
 /// Fails if the name is empty or cannot be resolved.
-pub fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
+pub fn lookup_host(host: &str) -> io::Result<Vec<IpAddr>> {
     if host.is_empty() {
         return Err(io::Error::other("no such host"));
     }
@@ -28,27 +28,27 @@ pub fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
 }
 
 /// Formats a failure to listen on `address` the way Go's `net` package does.
-pub fn listen_text(address: &str, e: &io::Error) -> String {
-    let why = match e.kind() {
+pub fn format_listen_error(address: &str, e: &io::Error) -> String {
+    let reason = match e.kind() {
         io::ErrorKind::AddrInUse => "bind: address already in use".to_owned(),
         io::ErrorKind::AddrNotAvailable => "bind: cannot assign requested address".to_owned(),
         io::ErrorKind::PermissionDenied => "bind: permission denied".to_owned(),
-        _ => go::os_text(e),
+        _ => go::format_os_error(e),
     };
-    format!("listen tcp {address}: {why}")
+    format!("listen tcp {address}: {reason}")
 }
 
 /// Formats a failure to connect to `address` the way Go's `net` package does.
-pub fn dial_text(address: &str, e: &io::Error) -> String {
-    let why = match e.kind() {
+pub fn format_dial_error(address: &str, e: &io::Error) -> String {
+    let reason = match e.kind() {
         io::ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
         io::ErrorKind::ConnectionReset => "connect: connection reset by peer".to_owned(),
         io::ErrorKind::HostUnreachable => "connect: no route to host".to_owned(),
         io::ErrorKind::NetworkUnreachable => "connect: network is unreachable".to_owned(),
         io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
-        _ => go::os_text(e),
+        _ => go::format_os_error(e),
     };
-    format!("dial tcp {address}: {why}")
+    format!("dial tcp {address}: {reason}")
 }
 
 #[cfg(test)]
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_lose_what_stands_around_their_host() {
+    fn without_scheme_keeps_only_host_and_port() {
         for (endpoint, host) in [
             ("http://a:1/path", "a:1"),
             ("https://u:p@[::1]:1?q", "[::1]:1"),

@@ -1,6 +1,6 @@
 //! Subcommands of `etcd`. They are parsed with cobra's syntax, whereas the server's flags follow Go's `flag` package.
 
-use cobra::{Command, Program, Repeats};
+use cobra::{Command, Program, RepeatError};
 
 /// The command tree that is used when the first argument names a subcommand.
 pub static PROGRAM: Program = Program {
@@ -11,7 +11,7 @@ pub static PROGRAM: Program = Program {
         ..Command::EMPTY
     },
     groups: &[],
-    pointer: "",
-    repeats_errors: Repeats::Bare,
-    former: &[],
+    help_footer: "",
+    repeats_errors: RepeatError::Bare,
+    removed: &[],
 };

@@ -1,8 +1,8 @@
 //! DNS SRV discovery for the gateway and the gRPC proxy (etcd `etcdmain.discoverEndpoints`). Endpoints from [`Resolver::client_endpoints`] must present a certificate for the domain, unless `--insecure-discovery` is set.
 
-use crate::addresses::dial_text;
-use crate::logging::{Level, Note};
-use client::dns::{Found, Resolver};
+use crate::addresses::format_dial_error;
+use crate::logging::{Level, LogRecord};
+use client::dns::{SrvEndpoint, Resolver};
 use std::time::Duration;
 use tokio::net::TcpStream;
 
@@ -11,7 +11,7 @@ const VALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings for discovering endpoints through DNS SRV records.
 #[derive(Clone, Debug, Default)]
-pub struct Wanted {
+pub struct SrvConfig {
     /// Domain to query (`--discovery-srv`). Empty disables discovery.
     pub domain: String,
     /// Suffix of the SRV service name (`--discovery-srv-name`).
@@ -26,67 +26,67 @@ pub struct Wanted {
 ///
 /// # Errors
 /// Returns Go's message if the lookup finds no records.
-pub async fn endpoints(wanted: &Wanted, resolver: &Resolver) -> Result<Vec<Found>, String> {
-    if wanted.domain.is_empty() {
+pub async fn endpoints(config: &SrvConfig, resolver: &Resolver) -> Result<Vec<SrvEndpoint>, String> {
+    if config.domain.is_empty() {
         return Ok(Vec::new());
     }
-    let found = resolver.client_endpoints(&wanted.domain, &wanted.service)?;
-    let shown = |found: &[Found]| found.iter().map(|found| found.url.clone()).collect::<Vec<_>>();
-    let note = |level, text| Note::new(level, text).text("srv-server", &wanted.domain).with("endpoints", shown(&found));
-    note(Level::Info, "discovered cluster from SRV").log();
-    if wanted.insecure {
+    let found = resolver.client_endpoints(&config.domain, &config.service)?;
+    let urls = |found: &[SrvEndpoint]| found.iter().map(|found| found.url.clone()).collect::<Vec<_>>();
+    let record = |level, text| LogRecord::new(level, text).with_str("srv-server", &config.domain).with("endpoints", urls(&found));
+    record(Level::Info, "discovered cluster from SRV").log();
+    if config.insecure {
         return Ok(found);
     }
-    note(Level::Info, "validating discovered SRV endpoints").log();
-    let (trusted, failures) = validated(wanted, &found).await;
+    record(Level::Info, "validating discovered SRV endpoints").log();
+    let (trusted, failures) = validate_endpoints(config, &found).await;
     let text = match failures.is_empty() {
         true => "using validated discovered SRV endpoints",
         false => "failed to validate discovered endpoints",
     };
-    let note = Note::new(if failures.is_empty() { Level::Info } else { Level::Warn }, text)
-        .text("srv-server", &wanted.domain)
-        .with("endpoints", shown(&trusted));
+    let record = LogRecord::new(if failures.is_empty() { Level::Info } else { Level::Warn }, text)
+        .with_str("srv-server", &config.domain)
+        .with("endpoints", urls(&trusted));
     if failures.is_empty() {
-        note.log()
+        record.log()
     } else {
-        note.text("error", &failures.join(",")).log()
+        record.with_str("error", &failures.join(",")).log()
     }
     Ok(trusted)
 }
 
 /// Returns the endpoints that present a valid certificate for the domain, and an error for each of the others.
-async fn validated(wanted: &Wanted, found: &[Found]) -> (Vec<Found>, Vec<String>) {
+async fn validate_endpoints(config: &SrvConfig, found: &[SrvEndpoint]) -> (Vec<SrvEndpoint>, Vec<String>) {
     let settings = tls::Settings {
-        trusted_ca: wanted.trusted_ca.clone(),
-        server_name: Some(wanted.domain.clone()),
+        trusted_ca: config.trusted_ca.clone(),
+        server_name: Some(config.domain.clone()),
         ..tls::Settings::default()
     };
-    let client = match tls::Live::open(settings).and_then(|live| tls::Client::new(live, &[])) {
+    let client = match tls::CertStore::open(settings).and_then(|live| tls::Client::new(live, &[])) {
         Ok(client) => client,
-        Err(why) => return (Vec::new(), vec![why]),
+        Err(error) => return (Vec::new(), vec![error]),
     };
     let (mut trusted, mut failures) = (Vec::new(), Vec::new());
-    for one in found {
-        match shake_hands(&client, one).await {
-            Ok(()) => trusted.push(one.clone()),
-            Err(why) => failures.push(why),
+    for endpoint in found {
+        match handshake(&client, endpoint).await {
+            Ok(()) => trusted.push(endpoint.clone()),
+            Err(error) => failures.push(error),
         }
     }
     (trusted, failures)
 }
 
-async fn shake_hands(client: &tls::Client, found: &Found) -> Result<(), String> {
+async fn handshake(client: &tls::Client, found: &SrvEndpoint) -> Result<(), String> {
     let Some(address) = found.url.strip_prefix("https://") else {
         return Err(format!("{} is insecure", go::quote(&found.url)));
     };
-    let failed = |why: String| format!("{} failed to dial ({why})", go::quote(&found.url));
-    let dialled = async {
+    let failed = |error: String| format!("{} failed to dial ({error})", go::quote(&found.url));
+    let dial = async {
         let stream = TcpStream::connect((found.record.target.as_str(), found.record.port)).await;
-        let stream = stream.map_err(|e| failed(dial_text(address, &e)))?;
+        let stream = stream.map_err(|e| failed(format_dial_error(address, &e)))?;
         client.connect(&found.record.target, stream).await.map(drop).map_err(failed)
     };
-    match tokio::time::timeout(VALIDATION_TIMEOUT, dialled).await {
-        Ok(outcome) => outcome,
+    match tokio::time::timeout(VALIDATION_TIMEOUT, dial).await {
+        Ok(result) => result,
         Err(_) => Err(failed(format!("dial tcp {address}: i/o timeout"))),
     }
 }

@@ -62,17 +62,17 @@ mod tests {
     use std::net::TcpStream;
 
     #[tokio::test]
-    async fn who_vanished_is_found_out_by_keepalives() {
+    async fn accepted_connections_inherit_keepalive() {
         let listener = listen("127.0.0.1", 0).await.unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let (taken, _) = listener.accept().await.unwrap();
-        assert!(sockopt::socket_keepalive(&taken).unwrap());
-        assert_eq!(sockopt::tcp_keepidle(&taken).unwrap(), KEEPALIVE_IDLE);
-        assert_eq!(sockopt::tcp_keepintvl(&taken).unwrap(), KEEPALIVE_INTERVAL);
+        let (accepted, _) = listener.accept().await.unwrap();
+        assert!(sockopt::socket_keepalive(&accepted).unwrap());
+        assert_eq!(sockopt::tcp_keepidle(&accepted).unwrap(), KEEPALIVE_IDLE);
+        assert_eq!(sockopt::tcp_keepintvl(&accepted).unwrap(), KEEPALIVE_INTERVAL);
     }
 
     #[tokio::test]
-    async fn who_listens_everywhere_is_reached_by_both_families() {
+    async fn wildcard_listener_is_dual_stack() {
         for host in ["0.0.0.0", "::", ""] {
             let listener = listen(host, 0).await.unwrap();
             let port = listener.local_addr().unwrap().port();

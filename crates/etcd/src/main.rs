@@ -3,9 +3,9 @@
 
 use etcd::arch;
 use etcd::commands;
-use etcd::config::{self, Asked, Config, Failure, Loaded};
-use etcd::driver::End;
-use etcd::logging::{self, Level, Note, Settings};
+use etcd::config::{self, Invocation, Config, LoadError, LoadedConfig};
+use etcd::driver::ExitReason;
+use etcd::logging::{self, Level, LogRecord, Settings};
 use etcd::signals;
 use server::member::Verify;
 use std::process::ExitCode;
@@ -13,31 +13,31 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-const MISUSE: u8 = 2;
+const EXIT_USAGE: u8 = 2;
 /// Exit code after a panic, the same as the Go runtime's.
-const PANIC: i32 = 2;
+const EXIT_PANIC: i32 = 2;
 
 fn main() -> ExitCode {
-    let words: Vec<String> = match std::env::args_os().map(std::ffi::OsString::into_string).collect() {
-        Ok(words) => words,
-        Err(word) => return misuse(&format!("argument {word:?} is not UTF-8")),
+    let argv: Vec<String> = match std::env::args_os().map(std::ffi::OsString::into_string).collect() {
+        Ok(argv) => argv,
+        Err(arg) => return usage_error(&format!("argument {arg:?} is not UTF-8")),
     };
-    if let Err(e) = signals::take() {
-        cobra::tell(format!("etcd: cannot set signal handlers: {e}"));
+    if let Err(e) = signals::install() {
+        cobra::eprint_line(format!("etcd: cannot set signal handlers: {e}"));
         return ExitCode::FAILURE;
     }
     // Skip variables that are not UTF-8, because they cannot be etcd settings.
     let mut env: Vec<(String, String)> =
         std::env::vars_os().filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?))).collect();
-    let told = match check_arch(&mut env) {
-        Ok(told) => told,
-        Err(refused) => {
-            logging::start(&Settings::default()).expect("logging to stderr cannot fail to initialize");
-            refused.log();
+    let arch_record = match check_arch(&mut env) {
+        Ok(arch_record) => arch_record,
+        Err(error) => {
+            logging::init(&Settings::default()).expect("logging to stderr cannot fail to initialize");
+            error.log();
             return ExitCode::FAILURE;
         }
     };
-    let args = words.get(1..).unwrap_or_default();
+    let args = argv.get(1..).unwrap_or_default();
     if let Some("gateway" | "grpc-proxy") = args.first().map(String::as_str) {
         return ExitCode::from(cobra::run(&commands::PROGRAM, args.iter().map(Into::into).collect()));
     }
@@ -48,35 +48,35 @@ fn main() -> ExitCode {
     }
     let verify = take_verify(&mut env);
     match config::load(args, &env) {
-        Asked::Version => print(&version()),
-        Asked::Help => {
-            cobra::tell(config::USAGE);
+        Invocation::Version => print(&version()),
+        Invocation::Help => {
+            cobra::eprint_line(config::USAGE);
             print(&config::flags_help())
         }
-        Asked::Misuse(text) => misuse(&text),
-        Asked::Run(mut loaded) => {
-            loaded.notes.splice(0..0, told);
+        Invocation::UsageError(text) => usage_error(&text),
+        Invocation::Run(mut loaded) => {
+            loaded.logs.splice(0..0, arch_record);
             run(*loaded, verify)
         }
     }
 }
 
 /// Checks that the CPU architecture is supported. Removes `ETCD_UNSUPPORTED_ARCH` from `env` if it was used, so that it is not reported as unrecognized.
-fn check_arch(env: &mut Vec<(String, String)>) -> Result<Option<Note>, Note> {
+fn check_arch(env: &mut Vec<(String, String)>) -> Result<Option<LogRecord>, LogRecord> {
     let given = env.iter().position(|(name, _)| name == "ETCD_UNSUPPORTED_ARCH");
-    let told = arch::check(arch::here(), given.map(|at| env[at].1.as_str()))?;
-    if let (Some(_), Some(at)) = (&told, given) {
-        env.remove(at);
+    let arch_record = arch::check(arch::current(), given.map(|index| env[index].1.as_str()))?;
+    if let (Some(_), Some(index)) = (&arch_record, given) {
+        env.remove(index);
     }
-    Ok(told)
+    Ok(arch_record)
 }
 
 /// Parses `ETCD_VERIFY` and removes it from `env`. An invalid value is left in place, to be reported as an unrecognized variable.
 fn take_verify(env: &mut Vec<(String, String)>) -> Verify {
-    let found = env.iter().enumerate().filter(|(_, (name, _))| name == Verify::VARIABLE);
-    match found.into_iter().find_map(|(at, (_, value))| Some((at, Verify::parse(value)?))) {
-        Some((at, verify)) => {
-            env.remove(at);
+    let found = env.iter().enumerate().filter(|(_, (name, _))| name == Verify::ENV_VAR);
+    match found.into_iter().find_map(|(index, (_, value))| Some((index, Verify::parse(value)?))) {
+        Some((index, verify)) => {
+            env.remove(index);
             verify
         }
         None => Verify::default(),
@@ -86,20 +86,20 @@ fn take_verify(env: &mut Vec<(String, String)>) -> Verify {
 /// Prints to stdout. If the pipe is closed, the process is terminated by SIGPIPE, like a Go program.
 fn print(text: &str) -> ExitCode {
     if cobra::print(text).is_err() {
-        cobra::tell("etcd: cannot write to standard output");
+        cobra::eprint_line("etcd: cannot write to standard output");
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
 }
 
-fn misuse(text: &str) -> ExitCode {
-    cobra::tell(format!("{text}\n{}", config::USAGE));
-    ExitCode::from(MISUSE)
+fn usage_error(text: &str) -> ExitCode {
+    cobra::eprint_line(format!("{text}\n{}", config::USAGE));
+    ExitCode::from(EXIT_USAGE)
 }
 
 /// Returns the `--version` output: Go etcd's four lines, followed by the oxetcd version.
 fn version() -> String {
-    let (os, arch) = (std::env::consts::OS, arch::here());
+    let (os, arch) = (std::env::consts::OS, arch::current());
     format!(
         "etcd Version: {}\nGit SHA: {}\nGo Version: {}\nGo OS/Arch: {os}/{arch}\noxetcd {}\n",
         api::version::SERVER,
@@ -109,65 +109,65 @@ fn version() -> String {
     )
 }
 
-fn run(loaded: Loaded, verify: Verify) -> ExitCode {
-    let Loaded { config, mut notes, mut failure } = loaded;
+fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
+    let LoadedConfig { config, mut logs, mut failure } = loaded;
     if failure.is_none() {
-        failure = start_log(&config).err();
+        failure = init_logging(&config).err();
     }
     match failure {
-        Some(Failure::Misuse(text)) => return misuse(&text),
+        Some(LoadError::Usage(text)) => return usage_error(&text),
         // The configured logger is not available, so report the error on stderr.
-        Some(_) => logging::start(&Settings::default()).expect("logging to stderr cannot fail to initialize"),
-        None => failure = config::validate(&config, &mut notes).err().map(Failure::Verify),
+        Some(_) => logging::init(&Settings::default()).expect("logging to stderr cannot fail to initialize"),
+        None => failure = config::validate(&config, &mut logs).err().map(LoadError::Verify),
     }
-    std::panic::set_hook(Box::new(panicked));
-    notes.into_iter().for_each(|note| note.log());
+    std::panic::set_hook(Box::new(panic_hook));
+    logs.into_iter().for_each(|record| record.log());
     if let Some(failure) = failure {
-        return refuse(failure);
+        return report_load_error(failure);
     }
-    Note::new(Level::Info, "Running: ").with("args", rpc::command_line()).log();
+    LogRecord::new(Level::Info, "Running: ").with("args", rpc::command_line()).log();
     match etcd::driver::run(&config, verify) {
-        Ok(End::Signal(signal)) => leave(signal),
+        Ok(ExitReason::Signal(signal)) => exit_with_signal(signal),
         // Exit successfully so that a supervisor does not restart a member that was removed from its cluster.
-        Ok(End::Removed) => ExitCode::SUCCESS,
-        Err(why) => {
-            Note::new(Level::Fatal, "failed to start etcd").text("error", &why.to_string()).log();
+        Ok(ExitReason::Removed) => ExitCode::SUCCESS,
+        Err(error) => {
+            LogRecord::new(Level::Fatal, "failed to start etcd").with_str("error", &error.to_string()).log();
             ExitCode::FAILURE
         }
     }
 }
 
 /// Logs a panic from any thread and exits, because the server cannot run correctly without that thread.
-fn panicked(panic: &std::panic::PanicHookInfo<'_>) {
+fn panic_hook(panic: &std::panic::PanicHookInfo<'_>) {
     let stack = std::backtrace::Backtrace::force_capture().to_string();
-    let note = Note::new(Level::Panic, "the server panicked and is exiting; please report this bug with the preceding log");
-    note.text("error", &panic.to_string()).text("stacktrace", &stack).log();
-    std::process::exit(PANIC);
+    let record = LogRecord::new(Level::Panic, "the server panicked and is exiting; please report this bug with the preceding log");
+    record.with_str("error", &panic.to_string()).with_str("stacktrace", &stack).log();
+    std::process::exit(EXIT_PANIC);
 }
 
-fn start_log(config: &Config) -> Result<(), Failure> {
-    logging::start(&config::log_settings(config)?).map_err(Failure::Verify)
+fn init_logging(config: &Config) -> Result<(), LoadError> {
+    logging::init(&config::log_settings(config)?).map_err(LoadError::Verify)
 }
 
-fn refuse(failure: Failure) -> ExitCode {
+fn report_load_error(failure: LoadError) -> ExitCode {
     match failure {
-        Failure::Verify(text) => Note::new(Level::Warn, "failed to verify flags").text("error", &text).log(),
-        Failure::Conflict { variable } => {
-            Note::new(Level::Fatal, Failure::CONFLICT).text("environment-variable", &variable).log();
+        LoadError::Verify(text) => LogRecord::new(Level::Warn, "failed to verify flags").with_str("error", &text).log(),
+        LoadError::Conflict { variable } => {
+            LogRecord::new(Level::Fatal, LoadError::CONFLICT).with_str("environment-variable", &variable).log();
         }
-        Failure::Print(text) | Failure::Misuse(text) => cobra::tell(text),
+        LoadError::Print(text) | LoadError::Usage(text) => cobra::eprint_line(text),
     }
     ExitCode::FAILURE
 }
 
 /// Re-raises the shutdown signal so that a shell or supervisor sees which signal stopped the member. PID 1 exits normally instead. So does the PGO-instrumented build (`xtask train`), which would otherwise not write its profile.
-fn leave(signal: i32) -> ExitCode {
+fn exit_with_signal(signal: i32) -> ExitCode {
     if std::process::id() != 1
         // `black_box` keeps the control flow the same in instrumented and optimized builds, so that the PGO profile matches.
         && std::hint::black_box(option_env!("OXETCD_BUILD_COUNTS")).is_none()
         && let Err(e) = signal_hook::low_level::emulate_default_handler(signal)
     {
-        cobra::tell(format!("etcd: failed to re-raise signal {signal}: {e}"));
+        cobra::eprint_line(format!("etcd: failed to re-raise signal {signal}: {e}"));
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
@@ -179,24 +179,24 @@ mod tests {
     use std::process::Command;
 
     /// Environment variable that is set when the test runs as a child process of itself.
-    const INSIDE: &str = "OXETCD_TEST_INSIDE";
+    const CHILD_ENV: &str = "OXETCD_TEST_INSIDE";
 
     #[test]
-    fn a_fault_is_told_in_the_log_and_ends_the_process() {
-        if std::env::var_os(INSIDE).is_some() {
-            logging::start(&Settings::default()).expect("logging to stderr cannot fail to initialize");
-            std::panic::set_hook(Box::new(panicked));
+    fn panic_is_logged_and_exits_process() {
+        if std::env::var_os(CHILD_ENV).is_some() {
+            logging::init(&Settings::default()).expect("logging to stderr cannot fail to initialize");
+            std::panic::set_hook(Box::new(panic_hook));
             // Panic on a background thread.
-            let outcome = std::thread::spawn(|| panic!("injected panic")).join();
-            panic!("process survived the panic: {outcome:?}");
+            let result = std::thread::spawn(|| panic!("injected panic")).join();
+            panic!("process survived the panic: {result:?}");
         }
         let test = std::env::current_exe().expect("failed to locate the test binary");
         let name = "tests::panic_is_logged_and_exits_process";
         let mut child = Command::new(test);
-        let output = child.args([name, "--exact", "--nocapture"]).env(INSIDE, "1").output().expect("failed to run the child process");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(PANIC), "{said}");
-        let line = said.lines().find(|line| line.starts_with("{\"level\":\"panic\"")).expect("no panic record was logged");
+        let output = child.args([name, "--exact", "--nocapture"]).env(CHILD_ENV, "1").output().expect("failed to run the child process");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(EXIT_PANIC), "{stderr}");
+        let line = stderr.lines().find(|line| line.starts_with("{\"level\":\"panic\"")).expect("no panic record was logged");
         assert!(line.contains("injected panic") && line.contains("\"stacktrace\":"), "{line}");
     }
 }

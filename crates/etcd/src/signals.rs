@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 
 /// The Go runtime's exit code on SIGQUIT, and when another fatal signal fails to terminate the process.
-const QUIT: i32 = 2;
+const EXIT_QUIT: i32 = 2;
 /// Signals that terminate a process by default, but that the Go runtime ignores.
-const UNHEEDED: [Signal; 9] = [
+const IGNORED: [Signal; 9] = [
     Signal::USR1,
     Signal::USR2,
     Signal::ALARM,
@@ -26,31 +26,31 @@ const REAL_TIME: std::ops::RangeInclusive<i32> = 35..=LAST;
 const LAST: i32 = 64;
 
 /// Whether SIGTERM and SIGINT still exit immediately, because the driver has not installed its handlers yet.
-static UNATTENDED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
+static EXIT_ON_SIGNAL: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
 /// Installs the process-wide signal handlers. They are never removed.
 ///
 /// # Errors
 /// Fails if the OS rejects a handler.
-pub fn take() -> io::Result<()> {
-    for signal in UNHEEDED.into_iter().map(Signal::as_raw).chain(REAL_TIME) {
+pub fn install() -> io::Result<()> {
+    for signal in IGNORED.into_iter().map(Signal::as_raw).chain(REAL_TIME) {
         // The flag is never read, so this handler ignores the signal.
         match signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false))) {
             Err(e) if signal == LAST && e.kind() == io::ErrorKind::InvalidInput => {}
             outcome => outcome.map(drop)?,
         }
     }
-    signal_hook::flag::register_conditional_shutdown(Signal::QUIT.as_raw(), QUIT, Arc::new(AtomicBool::new(true)))?;
+    signal_hook::flag::register_conditional_shutdown(Signal::QUIT.as_raw(), EXIT_QUIT, Arc::new(AtomicBool::new(true)))?;
     // PID 1 receives only signals that it handles. Without these handlers, only SIGKILL could stop the container.
     if std::process::id() == 1 {
         for signal in [Signal::TERM, Signal::INT] {
-            signal_hook::flag::register_conditional_shutdown(signal.as_raw(), QUIT, UNATTENDED.clone())?;
+            signal_hook::flag::register_conditional_shutdown(signal.as_raw(), EXIT_QUIT, EXIT_ON_SIGNAL.clone())?;
         }
     }
     Ok(())
 }
 
 /// Disables the immediate exit on SIGTERM and SIGINT, so that the caller can shut down gracefully.
-pub fn attend() {
-    UNATTENDED.store(false, Ordering::Release);
+pub fn enable_graceful_shutdown() {
+    EXIT_ON_SIGNAL.store(false, Ordering::Release);
 }

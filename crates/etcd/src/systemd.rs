@@ -31,7 +31,7 @@ pub fn notify_init() {
     tracing::info!("notifying init daemon");
     match ready() {
         Ok(()) => tracing::info!("successfully notified init daemon"),
-        Err(e) => tracing::error!(error = %go::os_text(&e), "failed to notify systemd for readiness"),
+        Err(e) => tracing::error!(error = %go::format_os_error(&e), "failed to notify systemd for readiness"),
     }
 }
 
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn systemd_is_notified_by_files_and_by_abstract_names() {
+    fn notifies_path_and_abstract_sockets() {
         let name = format!("oxetcd-notify-{}", std::process::id());
         let file = std::env::temp_dir().join(&name);
         for (address, variable) in [
@@ -49,9 +49,9 @@ mod tests {
         ] {
             let systemd = UnixDatagram::bind_addr(&address).unwrap();
             notify(&variable).unwrap();
-            let mut told = [0; 16];
-            let len = systemd.recv(&mut told).unwrap();
-            assert_eq!(&told[..len], b"READY=1", "{variable:?}");
+            let mut buffer = [0; 16];
+            let len = systemd.recv(&mut buffer).unwrap();
+            assert_eq!(&buffer[..len], b"READY=1", "{variable:?}");
         }
         std::fs::remove_file(&file).unwrap();
         assert!(notify(file.as_os_str()).is_err());

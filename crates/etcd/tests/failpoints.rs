@@ -20,33 +20,33 @@ use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 /// Timeout for a member to start, respond or exit.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Exit code of a Go program that panicked.
 const PANIC_CODE: i32 = 2;
 
 /// A temporary directory that is removed on drop.
-struct Folder(PathBuf);
+struct TempDir(PathBuf);
 
-impl Folder {
-    fn new(name: &str) -> Folder {
-        Folder::below(&std::env::temp_dir(), name)
+impl TempDir {
+    fn new(name: &str) -> TempDir {
+        TempDir::new_in(&std::env::temp_dir(), name)
     }
 
     /// Creates the directory on tmpfs if possible, because a disk stall longer than the election timeout would change the leader.
-    fn for_cluster(name: &str) -> Folder {
+    fn for_cluster(name: &str) -> TempDir {
         let memory = Path::new("/dev/shm");
-        if memory.is_dir() { Folder::below(memory, name) } else { Folder::new(name) }
+        if memory.is_dir() { TempDir::new_in(memory, name) } else { TempDir::new(name) }
     }
 
-    fn below(place: &Path, name: &str) -> Folder {
-        let path = place.join(format!("oxetcd-fail-{name}-{}", std::process::id()));
+    fn new_in(parent: &Path, name: &str) -> TempDir {
+        let path = parent.join(format!("oxetcd-fail-{name}-{}", std::process::id()));
         drop(std::fs::remove_dir_all(&path));
         std::fs::create_dir_all(&path).expect("failed to create the temporary directory");
-        Folder(path)
+        TempDir(path)
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDir {
     fn drop(&mut self) {
         drop(std::fs::remove_dir_all(&self.0));
     }
@@ -61,25 +61,25 @@ struct Member {
 }
 
 impl Member {
-    fn spawn(folder: &Path, settings: &str) -> Member {
-        Member::spawn_with(folder, settings, &[])
+    fn spawn(dir: &Path, failpoints: &str) -> Member {
+        Member::spawn_with(dir, failpoints, &[])
     }
 
-    fn spawn_with(folder: &Path, settings: &str, flags: &[String]) -> Member {
-        let socket = folder.join("client.sock");
+    fn spawn_with(dir: &Path, failpoints: &str, flags: &[String]) -> Member {
+        let socket = dir.join("client.sock");
         let listen = format!("unix://{}", socket.display());
         let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD")) {
             command.env_remove(name);
         }
         let mut child = command
-            .arg(format!("--data-dir={}", folder.join("data").display()))
+            .arg(format!("--data-dir={}", dir.join("data").display()))
             .arg(format!("--listen-client-urls={listen}"))
             .args(["--advertise-client-urls=http://127.0.0.1:1", "--listen-peer-urls=http://127.0.0.1:0"])
             .args(["--snapshot-count=3", "--compaction-batch-limit=2"])
             .args(flags)
             .env("GOFAIL_HTTP", "127.0.0.1:0")
-            .env("GOFAIL_FAILPOINTS", settings)
+            .env("GOFAIL_FAILPOINTS", failpoints)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
@@ -92,24 +92,24 @@ impl Member {
     }
 
     /// Starts a member and waits until it is ready to serve.
-    fn start(folder: &Path) -> Member {
-        Member::start_with(folder, &[])
+    fn start(dir: &Path) -> Member {
+        Member::start_with(dir, &[])
     }
 
-    fn start_with(folder: &Path, flags: &[String]) -> Member {
-        let mut member = Member::spawn_with(folder, "", flags);
-        member.line_with("ready to serve client requests");
+    fn start_with(dir: &Path, flags: &[String]) -> Member {
+        let mut member = Member::spawn_with(dir, "", flags);
+        member.wait_for_log("ready to serve client requests");
         member
     }
 
     /// Waits for a log line that contains `text` and returns it.
-    fn line_with(&mut self, text: &str) -> String {
+    fn wait_for_log(&mut self, text: &str) -> String {
         if let Some(line) = self.seen.iter().find(|line| line.contains(text)) {
             return line.clone();
         }
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            match self.lines.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            match self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                 Ok(line) => self.seen.push(line),
                 Err(e @ (RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected)) => {
                     panic!("no line with {text:?} ({e}):\n{}", self.seen.join("\n"))
@@ -123,7 +123,7 @@ impl Member {
 
     /// Sends a request to the failpoint HTTP server and returns the status code and body.
     fn control(&mut self, method: &str, path: &str, body: &str) -> (u16, String) {
-        let line = self.line_with("failpoint: listening on ");
+        let line = self.wait_for_log("failpoint: listening on ");
         let address = line.rsplit(' ').next().expect("log line ends with the address");
         let mut stream = TcpStream::connect(address).expect("failed to connect to the failpoint server");
         let length = body.len();
@@ -141,18 +141,18 @@ impl Member {
     }
 
     /// Waits for the process to exit and returns its status and last log line.
-    fn end(&mut self, of: &str) -> (ExitStatus, String) {
-        let until = Instant::now() + PATIENCE;
-        while let Ok(line) = self.lines.recv_timeout(until.saturating_duration_since(Instant::now())) {
+    fn wait_for_exit(&mut self, context: &str) -> (ExitStatus, String) {
+        let deadline = Instant::now() + TIMEOUT;
+        while let Ok(line) = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
             self.seen.push(line);
         }
-        assert!(Instant::now() < until, "{of}: the member did not exit:\n{}", self.seen.join("\n"));
+        assert!(Instant::now() < deadline, "{context}: the member did not exit:\n{}", self.seen.join("\n"));
         let status = self.child.wait().expect("failed to wait for the child process");
         (status, self.seen.last().cloned().unwrap_or_default())
     }
 
     fn assert_panicked(&mut self, name: &str, package: &str) {
-        let (status, last) = self.end(name);
+        let (status, last) = self.wait_for_exit(name);
         let panic = format!("panic: failpoint panic: {package}/{name}");
         // Other threads may log after the panic message, so it need not be the last line.
         assert!(status.code() == Some(PANIC_CODE) && self.seen.contains(&panic), "{name}: {status}, last log line: {last}");
@@ -177,7 +177,7 @@ impl Drop for Member {
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("failed to start the runtime"));
 
 fn wait<T>(work: impl Future<Output = T>) -> T {
-    RUNTIME.block_on(async { tokio::time::timeout(PATIENCE, work).await.expect("operation timed out") })
+    RUNTIME.block_on(async { tokio::time::timeout(TIMEOUT, work).await.expect("operation timed out") })
 }
 
 async fn ready(channel: &Channel) -> Result<Grpc<Channel>, Status> {
@@ -231,7 +231,7 @@ async fn keys(channel: &Channel) -> Vec<String> {
 }
 
 /// Lists all keys with a serializable read, the only kind that a learner serves.
-async fn keys_here(channel: &Channel) -> Vec<String> {
+async fn local_keys(channel: &Channel) -> Vec<String> {
     list(channel, true).await
 }
 
@@ -242,7 +242,7 @@ async fn list(channel: &Channel, serializable: bool) -> Vec<String> {
 }
 
 /// Runs a workload that reaches the single-member failpoints, stopping at the first error.
-async fn everything(channel: &Channel) -> Result<(), Status> {
+async fn run_workload(channel: &Channel) -> Result<(), Status> {
     let create = pb::WatchCreateRequest { key: "work".into(), ..Default::default() };
     let create = pb::watch_request::RequestUnion::CreateRequest(create);
     let requests = tokio_stream::iter([pb::WatchRequest { request_union: Some(create) }]);
@@ -257,11 +257,11 @@ async fn everything(channel: &Channel) -> Result<(), Status> {
     let grant = pb::LeaseGrantRequest { ttl: 100, id: 0 };
     let lease = call::<_, pb::LeaseGrantResponse>(channel, "Lease/LeaseGrant", grant).await?.id;
     let keep_alive = tokio_stream::once(pb::LeaseKeepAliveRequest { id: lease });
-    let mut kept: Streaming<pb::LeaseKeepAliveResponse> = open(channel, "Lease/LeaseKeepAlive", keep_alive).await?;
-    kept.message().await?;
-    drop(kept);
-    let ask = pb::LeaseTimeToLiveRequest { id: lease, keys: false };
-    call::<_, pb::LeaseTimeToLiveResponse>(channel, "Lease/LeaseTimeToLive", ask).await?;
+    let mut renewals: Streaming<pb::LeaseKeepAliveResponse> = open(channel, "Lease/LeaseKeepAlive", keep_alive).await?;
+    renewals.message().await?;
+    drop(renewals);
+    let ttl_request = pb::LeaseTimeToLiveRequest { id: lease, keys: false };
+    call::<_, pb::LeaseTimeToLiveResponse>(channel, "Lease/LeaseTimeToLive", ttl_request).await?;
     let revoke = pb::LeaseRevokeRequest { id: lease };
     call::<_, pb::LeaseRevokeResponse>(channel, "Lease/LeaseRevoke", revoke).await?;
 
@@ -276,29 +276,29 @@ async fn everything(channel: &Channel) -> Result<(), Status> {
 }
 
 #[test]
-fn a_panic_before_the_log_is_written_loses_that_put_and_nothing_else() {
-    let folder = Folder::new("save");
-    let mut member = Member::start(&folder.0);
+fn panic_before_wal_write_loses_only_the_pending_put() {
+    let dir = TempDir::new("save");
+    let mut member = Member::start(&dir.0);
     let channel = wait(member.channel());
     wait(put(&channel, "before")).expect("put failed");
     member.arm("raftBeforeSave", "panic");
     wait(put(&channel, "lost")).expect_err("the member must crash before responding");
     member.assert_panicked("raftBeforeSave", "go.etcd.io/etcd/server/v3/etcdserver");
 
-    let member = Member::start(&folder.0);
+    let member = Member::start(&dir.0);
     let channel = wait(member.channel());
     assert_eq!(wait(keys(&channel)), ["before"]);
     wait(put(&channel, "after")).expect("put failed");
 }
 
 #[test]
-fn what_was_acknowledged_survives_a_panic_at_every_place() {
-    let folder = Folder::new("all");
+fn acknowledged_writes_survive_panic_at_every_failpoint() {
+    let dir = TempDir::new("all");
     let mut acknowledged = vec!["work".to_owned()];
     let at_start = ["beforePublishing", "beforeApplyOneConfChange"];
     let elsewhere = |name: &str| at_start.contains(&name) || [&JOINING[..], &FORWARDED].concat().contains(&name);
     for point in POINTS.iter().filter(|p| p.kind == Kind::Unit && !elsewhere(p.name)) {
-        let mut member = Member::start(&folder.0);
+        let mut member = Member::start(&dir.0);
         wait(async {
             let channel = member.channel().await;
             put(&channel, "work").await.expect("put failed");
@@ -308,11 +308,11 @@ fn what_was_acknowledged_survives_a_panic_at_every_place() {
             assert_eq!(keys(&channel).await, acknowledged);
             member.arm(point.name, "panic");
             // Ignore the result, because the request that fails depends on the failpoint.
-            drop(everything(&channel).await);
+            drop(run_workload(&channel).await);
         });
         member.assert_panicked(point.name, point.package);
     }
-    let member = Member::start(&folder.0);
+    let member = Member::start(&dir.0);
     assert_eq!(wait(async { keys(&member.channel().await).await }), acknowledged);
 }
 
@@ -333,13 +333,13 @@ const JOINING: [&str; 10] = [
 const FORWARDED: [&str; 2] = ["beforeServeHTTPLeaseRenew", "beforeLookupWhenForwardLeaseTimeToLive"];
 
 /// Returns the flags for one member of a two-member cluster. The member named `first` bootstraps it, and the other joins.
-fn one_of_two(name: &str, own: &str, first: &str) -> Vec<String> {
-    let cluster = if name == "first" { format!("first={first}") } else { format!("first={first},{name}={own}") };
+fn member_flags(name: &str, own_url: &str, first: &str) -> Vec<String> {
+    let cluster = if name == "first" { format!("first={first}") } else { format!("first={first},{name}={own_url}") };
     let state = if name == "first" { "new" } else { "existing" };
     vec![
         format!("--name={name}"),
-        format!("--listen-peer-urls={own}"),
-        format!("--initial-advertise-peer-urls={own}"),
+        format!("--listen-peer-urls={own_url}"),
+        format!("--initial-advertise-peer-urls={own_url}"),
         format!("--initial-cluster={cluster}"),
         format!("--initial-cluster-state={state}"),
         "--snapshot-catchup-entries=1".into(),
@@ -355,20 +355,20 @@ fn package(name: &str) -> &'static str {
 }
 
 /// A running leader and the settings for adding a second member.
-struct Two {
-    folder: Folder,
+struct TwoMemberCluster {
+    dir: TempDir,
     first: Member,
     urls: [String; 2],
 }
 
-impl Two {
-    fn found(name: &str) -> Two {
-        let (folder, urls) = (Folder::new(name), [peer_url(), peer_url()]);
+impl TwoMemberCluster {
+    fn bootstrap(name: &str) -> TwoMemberCluster {
+        let (dir, urls) = (TempDir::new(name), [peer_url(), peer_url()]);
         for name in ["first", "second"] {
-            std::fs::create_dir(folder.0.join(name)).expect("failed to create the member directory");
+            std::fs::create_dir(dir.0.join(name)).expect("failed to create the member directory");
         }
-        let first = Member::start_with(&folder.0.join("first"), &one_of_two("first", &urls[0], &urls[0]));
-        Two { folder, first, urls }
+        let first = Member::start_with(&dir.0.join("first"), &member_flags("first", &urls[0], &urls[0]));
+        TwoMemberCluster { dir, first, urls }
     }
 
     fn add(&self, is_learner: bool) {
@@ -379,94 +379,94 @@ impl Two {
         added.expect("member add failed");
     }
 
-    fn second(&self, settings: &str) -> Member {
-        Member::spawn_with(&self.folder.0.join("second"), settings, &one_of_two("second", &self.urls[1], &self.urls[0]))
+    fn second(&self, failpoints: &str) -> Member {
+        Member::spawn_with(&self.dir.0.join("second"), failpoints, &member_flags("second", &self.urls[1], &self.urls[0]))
     }
 
     fn start_second(&self) -> Member {
         let mut second = self.second("");
-        second.line_with("ready to serve client requests");
+        second.wait_for_log("ready to serve client requests");
         second
     }
 }
 
-fn joins(point: &str) {
-    let mut two = Two::found(point);
-    let channel = wait(two.first.channel());
+fn join_with_panic_at(point: &str) {
+    let mut cluster = TwoMemberCluster::bootstrap(point);
+    let channel = wait(cluster.first.channel());
     for n in 100..230 {
         wait(put(&channel, &format!("k{n}"))).expect("put failed");
     }
     // The raft log is compacted after this, so the new member needs a database snapshot.
-    two.first.line_with("saved snapshot to disk");
-    two.add(true);
-    let mut second = two.second(&format!("{point}=panic"));
+    cluster.first.wait_for_log("saved snapshot to disk");
+    cluster.add(true);
+    let mut second = cluster.second(&format!("{point}=panic"));
     second.assert_panicked(point, package(point));
-    let second = two.start_second();
-    assert_eq!(wait(async { keys_here(&second.channel().await).await }), wait(keys(&channel)), "{point}");
+    let second = cluster.start_second();
+    assert_eq!(wait(async { local_keys(&second.channel().await).await }), wait(keys(&channel)), "{point}");
 }
 
 #[test]
-fn a_member_joins_whatever_panics_meanwhile() {
+fn joining_member_recovers_from_panic_at_every_failpoint() {
     std::thread::scope(|scope| {
-        let joining: Vec<_> = JOINING.iter().map(|point| scope.spawn(|| joins(point))).collect();
+        let joining: Vec<_> = JOINING.iter().map(|point| scope.spawn(|| join_with_panic_at(point))).collect();
         joining.into_iter().for_each(|thread| thread.join().expect("member failed to join"));
     });
 }
 
 #[test]
 fn a_snapshot_whose_directory_sync_fails_is_sent_again() {
-    let two = Two::found("dir-sync");
-    let channel = wait(two.first.channel());
+    let cluster = TwoMemberCluster::bootstrap("dir-sync");
+    let channel = wait(cluster.first.channel());
     for n in 100..230 {
         wait(put(&channel, &format!("k{n}"))).expect("put failed");
     }
-    two.add(true);
-    let mut second = two.second("snapDBDirSyncError=1*return(\"injected failure\")");
-    assert!(second.line_with("failed to save incoming database snapshot").contains("injected failure"));
-    second.line_with("ready to serve client requests");
-    assert_eq!(wait(async { keys_here(&second.channel().await).await }), wait(keys(&channel)));
+    cluster.add(true);
+    let mut second = cluster.second("snapDBDirSyncError=1*return(\"injected failure\")");
+    assert!(second.wait_for_log("failed to save incoming database snapshot").contains("injected failure"));
+    second.wait_for_log("ready to serve client requests");
+    assert_eq!(wait(async { local_keys(&second.channel().await).await }), wait(keys(&channel)));
 }
 
 #[test]
 fn a_keepalive_times_out_while_the_core_is_blocked() {
-    let folder = Folder::new("blocked");
+    let dir = TempDir::new("blocked");
     let mut member =
-        Member::start_with(&folder.0, &["--heartbeat-interval=10".into(), "--election-timeout=100".into()]);
+        Member::start_with(&dir.0, &["--heartbeat-interval=10".into(), "--election-timeout=100".into()]);
     let channel = wait(member.channel());
     let grant = pb::LeaseGrantRequest { ttl: 100, id: 0 };
     let id = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant)).expect("lease grant failed").id;
     member.arm("raftBeforeSave", "sleep(\"1h\")");
-    let outcome = wait(async {
+    let result = wait(async {
         let request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
         open::<_, pb::LeaseKeepAliveResponse>(&channel, "Lease/LeaseKeepAlive", request).await?.message().await
     });
-    assert_eq!(outcome.expect_err("the core cannot renew").message(), "etcdserver: request timed out");
+    assert_eq!(result.expect_err("the core cannot renew").message(), "etcdserver: request timed out");
 }
 
 #[test]
-fn a_leader_that_panics_when_it_is_asked_comes_back() {
+fn leader_recovers_from_panic_in_forwarded_lease_request() {
     for point in FORWARDED {
-        let mut two = Two::found(point);
-        let channel = wait(two.first.channel());
+        let mut cluster = TwoMemberCluster::bootstrap(point);
+        let channel = wait(cluster.first.channel());
         let grant = pb::LeaseGrantRequest { ttl: 100, id: 0 };
         let lease = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant)).expect("lease grant failed").id;
-        two.add(false);
-        let second = two.start_second();
-        two.first.arm(point, "panic");
+        cluster.add(false);
+        let second = cluster.start_second();
+        cluster.first.arm(point, "panic");
         let to_second = wait(second.channel());
         // These requests block once the leader crashes, so run them in the background and ignore their results.
-        let asking = RUNTIME.spawn(async move {
-            let ask = pb::LeaseTimeToLiveRequest { id: lease, keys: false };
-            let _told = call::<_, pb::LeaseTimeToLiveResponse>(&to_second, "Lease/LeaseTimeToLive", ask).await;
+        let requests = RUNTIME.spawn(async move {
+            let ttl_request = pb::LeaseTimeToLiveRequest { id: lease, keys: false };
+            let _result = call::<_, pb::LeaseTimeToLiveResponse>(&to_second, "Lease/LeaseTimeToLive", ttl_request).await;
             let keep_alive = tokio_stream::once(pb::LeaseKeepAliveRequest { id: lease });
-            let kept = open::<_, pb::LeaseKeepAliveResponse>(&to_second, "Lease/LeaseKeepAlive", keep_alive).await;
-            if let Ok(mut kept) = kept {
-                let _told = kept.message().await;
+            let renewals = open::<_, pb::LeaseKeepAliveResponse>(&to_second, "Lease/LeaseKeepAlive", keep_alive).await;
+            if let Ok(mut renewals) = renewals {
+                let _result = renewals.message().await;
             }
         });
-        two.first.assert_panicked(point, package(point));
-        asking.abort();
-        let first = Member::start_with(&two.folder.0.join("first"), &one_of_two("first", &two.urls[0], &two.urls[0]));
+        cluster.first.assert_panicked(point, package(point));
+        requests.abort();
+        let first = Member::start_with(&cluster.dir.0.join("first"), &member_flags("first", &cluster.urls[0], &cluster.urls[0]));
         let leases = wait(async {
             let list = pb::LeaseLeasesRequest {};
             call::<_, pb::LeaseLeasesResponse>(&first.channel().await, "Lease/LeaseLeases", list).await
@@ -476,26 +476,26 @@ fn a_leader_that_panics_when_it_is_asked_comes_back() {
 }
 
 /// Starts a three-member cluster and returns its directory and members.
-fn three() -> (Folder, Vec<Member>) {
-    let folder = Folder::for_cluster("three");
+fn start_three_members() -> (TempDir, Vec<Member>) {
+    let dir = TempDir::for_cluster("three");
     let urls = [peer_url(), peer_url(), peer_url()];
-    let named: Vec<String> = (0..).zip(&urls).map(|(n, url)| format!("m{n}={url}")).collect();
+    let pairs: Vec<String> = (0..).zip(&urls).map(|(n, url)| format!("m{n}={url}")).collect();
     let flags = |n: usize| {
         vec![
             format!("--name=m{n}"),
             format!("--listen-peer-urls={}", urls[n]),
             format!("--initial-advertise-peer-urls={}", urls[n]),
-            format!("--initial-cluster={}", named.join(",")),
+            format!("--initial-cluster={}", pairs.join(",")),
         ]
     };
     let spawn = |n: usize| {
-        let dir = folder.0.join(format!("m{n}"));
-        std::fs::create_dir(&dir).expect("failed to create the member directory");
-        Member::spawn_with(&dir, "", &flags(n))
+        let member_dir = dir.0.join(format!("m{n}"));
+        std::fs::create_dir(&member_dir).expect("failed to create the member directory");
+        Member::spawn_with(&member_dir, "", &flags(n))
     };
     let mut members: Vec<Member> = (0..3).map(spawn).collect();
-    members.iter_mut().for_each(|member| drop(member.line_with("ready to serve client requests")));
-    (folder, members)
+    members.iter_mut().for_each(|member| drop(member.wait_for_log("ready to serve client requests")));
+    (dir, members)
 }
 
 async fn status(member: &Member) -> pb::StatusResponse {
@@ -503,21 +503,21 @@ async fn status(member: &Member) -> pb::StatusResponse {
 }
 
 /// Returns the leader's index and the term, as seen by the member at `index`.
-fn leader_of(members: &[Member], asked: usize) -> Option<(usize, u64)> {
-    let seen = wait(status(&members[asked]));
-    let is_it = |member: &Member| wait(status(member)).header.is_some_and(|header| header.member_id == seen.leader);
-    Some((members.iter().position(is_it)?, seen.raft_term))
+fn leader_of(members: &[Member], index: usize) -> Option<(usize, u64)> {
+    let seen = wait(status(&members[index]));
+    let is_leader = |member: &Member| wait(status(member)).header.is_some_and(|header| header.member_id == seen.leader);
+    Some((members.iter().position(is_leader)?, seen.raft_term))
 }
 
 #[test]
-fn a_follower_whose_disk_is_slow_disturbs_nobody_and_a_leader_hands_over() {
-    let (_folder, mut members) = three();
+fn slow_disk_is_harmless_on_follower_and_transfers_leadership_on_leader() {
+    let (_dir, mut members) = start_three_members();
     let (leader, term) = leader_of(&members, 0).expect("a serving cluster has a leader");
     let follower = (leader + 1) % 3;
     members[follower].arm("walBeforeSync", "sleep(\"2s\")");
-    let (channel, began) = (wait(members[leader].channel()), Instant::now());
+    let (channel, started) = (wait(members[leader].channel()), Instant::now());
     let mut puts = 0;
-    while began.elapsed() < Duration::from_secs(4) {
+    while started.elapsed() < Duration::from_secs(4) {
         wait(put(&channel, "beside")).expect("a majority is healthy");
         puts += 1;
     }
@@ -535,15 +535,15 @@ fn a_follower_whose_disk_is_slow_disturbs_nobody_and_a_leader_hands_over() {
     let next = loop {
         match leader_of(&members, follower) {
             Some((next, _)) if next != leader => break next,
-            _ => assert!(stalled.elapsed() < PATIENCE, "the stalled leader did not transfer leadership"),
+            _ => assert!(stalled.elapsed() < TIMEOUT, "the stalled leader did not transfer leadership"),
         }
     };
-    let handed = stalled.elapsed();
-    members[leader].line_with("no WAL write has completed for an election timeout; transferring leadership to");
+    let transfer_time = stalled.elapsed();
+    members[leader].wait_for_log("no WAL write has completed for an election timeout; transferring leadership to");
     let channel = wait(members[next].channel());
     wait(put(&channel, "after")).expect("the new leader has a healthy majority");
     println!(
-        "slow follower: {puts} puts in four seconds; slow leader: next leader after {handed:.1?}, next put after {:.1?}",
+        "slow follower: {puts} puts in four seconds; slow leader: next leader after {transfer_time:.1?}, next put after {:.1?}",
         stalled.elapsed()
     );
     // The followers have the entry, so it commits regardless of the response that its client gets.
@@ -553,18 +553,18 @@ fn a_follower_whose_disk_is_slow_disturbs_nobody_and_a_leader_hands_over() {
 
 /// The writers all wait for the same backend flush, and they outnumber the limit on committed but unapplied entries.
 #[test]
-fn a_crowd_of_writers_that_has_waited_for_the_page_store_is_not_refused() {
+fn writers_stalled_by_backend_flush_are_not_rejected() {
     const CONNECTIONS: usize = 16;
-    const WRITERS_OF_EACH: usize = 1000;
+    const WRITERS_PER_CONNECTION: usize = 1000;
     const PUTS: usize = 3;
-    let folder = Folder::new("crowd");
-    let mut member = Member::start(&folder.0);
+    let dir = TempDir::new("crowd");
+    let mut member = Member::start(&dir.0);
     member.arm("beforeCommit", "sleep(\"1500ms\")");
     let request = pb::PutRequest { key: "key".into(), value: vec![b'v'; 4000].into(), ..Default::default() };
-    let refusals = wait(async {
+    let errors = wait(async {
         let mut writers = tokio::task::JoinSet::new();
         for _ in 0..CONNECTIONS {
-            for channel in std::iter::repeat_n(member.channel().await, WRITERS_OF_EACH) {
+            for channel in std::iter::repeat_n(member.channel().await, WRITERS_PER_CONNECTION) {
                 let request = request.clone();
                 writers.spawn(async move {
                     for _ in 0..PUTS {
@@ -576,31 +576,31 @@ fn a_crowd_of_writers_that_has_waited_for_the_page_store_is_not_refused() {
         }
         writers.join_all().await.into_iter().filter_map(Result::err).collect::<Vec<_>>()
     });
-    assert!(refusals.is_empty(), "{} writers were refused: {}", refusals.len(), refusals[0]);
+    assert!(errors.is_empty(), "{} writers were refused: {}", errors.len(), errors[0]);
 }
 
 #[test]
-fn a_setting_of_the_environment_holds_from_the_start() {
+fn failpoints_from_env_apply_at_startup() {
     for name in ["beforeApplyOneConfChange", "beforePublishing"] {
-        let folder = Folder::new(name);
-        let settings = format!("raftBeforeSave=off;{name}=panic;unknownName=panic");
-        Member::spawn(&folder.0, &settings).assert_panicked(name, "go.etcd.io/etcd/server/v3/etcdserver");
-        let member = Member::start(&folder.0);
+        let dir = TempDir::new(name);
+        let failpoints = format!("raftBeforeSave=off;{name}=panic;unknownName=panic");
+        Member::spawn(&dir.0, &failpoints).assert_panicked(name, "go.etcd.io/etcd/server/v3/etcdserver");
+        let member = Member::start(&dir.0);
         assert!(wait(async { keys(&member.channel().await).await }).is_empty());
     }
 }
 
 #[test]
-fn a_setting_that_cannot_be_read_ends_the_start() {
-    let folder = Folder::new("bad");
-    let (status, _) = Member::spawn(&folder.0, "beforeCommit").end("a setting without a term");
+fn malformed_failpoint_env_prevents_startup() {
+    let dir = TempDir::new("bad");
+    let (status, _) = Member::spawn(&dir.0, "beforeCommit").wait_for_exit("a setting without a term");
     assert_eq!(status.code(), Some(1));
 }
 
 #[test]
-fn the_control_server_lists_counts_and_turns_off() {
-    let folder = Folder::new("http");
-    let mut member = Member::start(&folder.0);
+fn http_api_lists_counts_and_disables_failpoints() {
+    let dir = TempDir::new("http");
+    let mut member = Member::start(&dir.0);
     let mut names: Vec<String> = POINTS.iter().map(|p| format!("{}=\n", p.name)).collect();
     names.sort_unstable();
     assert_eq!(member.control("GET", "/", ""), (200, names.concat()));
@@ -617,21 +617,21 @@ fn the_control_server_lists_counts_and_turns_off() {
 }
 
 #[test]
-fn a_defragmentation_that_fails_is_refused_and_the_member_goes_on() {
-    let folder = Folder::new("defrag");
-    let mut member = Member::start(&folder.0);
+fn failed_defrag_returns_error_and_member_keeps_serving() {
+    let dir = TempDir::new("defrag");
+    let mut member = Member::start(&dir.0);
     let channel = wait(member.channel());
     wait(put(&channel, "a")).expect("put failed");
     for (name, text) in [("defragOpenFileError", "no space"), ("defragdbFail", "some random error")] {
         member.arm(name, &format!("return({text:?})"));
-        let refused = wait(defragment(&channel)).expect_err("the failpoint makes it fail");
-        let expected = format!("{text} (file {})", folder.0.join("data/member/snap/db.tmp.defrag").display());
-        assert_eq!((refused.code(), refused.message()), (tonic::Code::Unknown, expected.as_str()));
+        let error = wait(defragment(&channel)).expect_err("the failpoint makes it fail");
+        let expected = format!("{text} (file {})", dir.0.join("data/member/snap/db.tmp.defrag").display());
+        assert_eq!((error.code(), error.message()), (tonic::Code::Unknown, expected.as_str()));
         assert_eq!(member.control("DELETE", &format!("/{name}"), ""), (204, String::new()));
         wait(put(&channel, name)).expect("put failed");
     }
     wait(defragment(&channel)).expect("defrag must succeed once the failpoints are disabled");
     assert_eq!(wait(keys(&channel)), ["a", "defragOpenFileError", "defragdbFail"]);
-    let left: Vec<_> = std::fs::read_dir(folder.0.join("data/member/snap")).expect("failed to read the snap directory").collect();
-    assert!(left.iter().flatten().all(|e| !e.file_name().to_string_lossy().contains("defrag")), "{left:?}");
+    let entries: Vec<_> = std::fs::read_dir(dir.0.join("data/member/snap")).expect("failed to read the snap directory").collect();
+    assert!(entries.iter().flatten().all(|e| !e.file_name().to_string_lossy().contains("defrag")), "{entries:?}");
 }

@@ -2,14 +2,14 @@
 
 use crate::concurrency::Signals;
 use crate::globals::Ctl;
-use crate::kv::failed;
+use crate::kv::rpc_error;
 use crate::metrics::Metrics;
 use crate::progress::Progress;
 use crate::web;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use client::{Client, Error, prefix_end};
-use cobra::{Call, Exit, Flag, Kind, print_line, tell};
+use cobra::{Call, Exit, Flag, Kind, print_line, eprint_line};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,21 +24,21 @@ const DEFRAG_HELP: &str = "Defragment storage after test is finished.";
 
 /// Flags of `check perf`.
 pub static PERF_FLAGS: &[Flag] = &[
-    Flag::new("load", Kind::Text, "s", LOAD_HELP).offers(LOAD_NAMES),
+    Flag::new("load", Kind::Text, "s", LOAD_HELP).completions(LOAD_NAMES),
     Flag::new("prefix", Kind::Text, "/etcdctl-check-perf/", "The prefix for writing the performance check's keys."),
     Flag::switch("auto-compact", COMPACT_HELP),
     Flag::switch("auto-defrag", DEFRAG_HELP),
 ];
 /// Flags of `check datascale`.
 pub static DATASCALE_FLAGS: &[Flag] = &[
-    Flag::new("load", Kind::Text, "s", LOAD_HELP).offers(LOAD_NAMES),
+    Flag::new("load", Kind::Text, "s", LOAD_HELP).completions(LOAD_NAMES),
     Flag::new("prefix", Kind::Text, "/etcdctl-check-datascale/", "The prefix for writing the datascale check's keys."),
     Flag::switch("auto-compact", COMPACT_HELP),
     Flag::switch("auto-defrag", DEFRAG_HELP),
 ];
 
 /// Timeout for each cleanup step.
-const CLEANUP_TIME: Duration = Duration::from_secs(30);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Exit code that shells report for a process terminated by Ctrl-C.
 const INTERRUPTED: u8 = 130;
 const PERF_SECONDS: u64 = 60;
@@ -64,8 +64,8 @@ struct Outcome {
 }
 
 /// Returns the index of the `--load` size in the workload tables.
-fn size(call: &Call) -> Result<usize, Exit> {
-    match call.given.text("load") {
+fn load_index(call: &Call) -> Result<usize, Exit> {
+    match call.parsed.text("load") {
         "s" | "small" => Ok(0),
         "m" | "medium" => Ok(1),
         "l" | "large" => Ok(2),
@@ -77,16 +77,16 @@ fn size(call: &Call) -> Result<usize, Exit> {
 /// Runs `check perf`.
 pub fn perf(call: &mut Call) -> Result<(), Exit> {
     const LOADS: [(u64, usize); 4] = [(150, 50), (1000, 200), (8000, 500), (15_000, 1000)];
-    let (rate, clients) = LOADS[size(call)?];
-    let prefix = call.given.text("prefix").to_owned();
+    let (rate, clients) = LOADS[load_index(call)?];
+    let prefix = call.parsed.text("prefix").to_owned();
     let ctl = Ctl::open(call)?;
-    must_be_empty(&ctl, &prefix, "'")?;
+    ensure_empty(&ctl, &prefix, "'")?;
     let load = Load { requests: rate * PERF_SECONDS, rate: Some(rate), clients, key_bytes: 256, value_bytes: 1024 };
     let outcome = ctl.block_on(run(&ctl.client, &prefix, load))?;
     if outcome.interrupted {
         return Err(interrupted(call, &ctl, &prefix));
     }
-    match ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIME), &prefix)) {
+    match ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIMEOUT), &prefix)) {
         Ok(deleted) => clean_up(call, &ctl, &deleted)?,
         // Report the measurements even if the cleanup fails.
         Err(e) => print_line(format!("FAIL: Cleanup failed during key deletion: ERROR({e})"))?,
@@ -99,7 +99,7 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
     } else {
         print_line(format!("PASS: Throughput is {} writes/s", throughput as u64 + 1))?;
     }
-    let (slowest, deviation) = spread(&outcome.latencies);
+    let (slowest, deviation) = max_and_stddev(&outcome.latencies);
     if slowest > 0.5 {
         print_line(format!("Slowest request took too long: {slowest:.6}s"))?;
         passed = false;
@@ -119,10 +119,10 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
 /// Runs `check datascale`.
 pub fn datascale(call: &mut Call) -> Result<(), Exit> {
     const LOADS: [(u64, usize); 4] = [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)];
-    let (pairs, clients) = LOADS[size(call)?];
-    let prefix = call.given.text("prefix").to_owned();
+    let (pairs, clients) = LOADS[load_index(call)?];
+    let prefix = call.parsed.text("prefix").to_owned();
     let ctl = Ctl::open(call)?;
-    must_be_empty(&ctl, &prefix, "")?;
+    ensure_empty(&ctl, &prefix, "")?;
     let endpoint = ctl.client.endpoints().first().cloned().unwrap_or_default();
     let memory = |when: &str| {
         if let Some(bytes) = resident_bytes(&ctl, &endpoint) {
@@ -142,7 +142,7 @@ pub fn datascale(call: &mut Call) -> Result<(), Exit> {
         return Err(interrupted(call, &ctl, &prefix));
     }
     let after = memory("after")?;
-    let deleted = ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIME), &prefix)).map_err(failed)?;
+    let deleted = ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIMEOUT), &prefix)).map_err(rpc_error)?;
     clean_up(call, &ctl, &deleted)?;
     if !show_errors(&outcome.errors)? {
         return Err(Exit::code(1));
@@ -152,14 +152,14 @@ pub fn datascale(call: &mut Call) -> Result<(), Exit> {
 }
 
 /// Fails if any key exists under `prefix`. `quote` surrounds the suggested command, because Go quotes it differently in each check.
-fn must_be_empty(ctl: &Ctl, prefix: &str, quote: &str) -> Result<(), Exit> {
+fn ensure_empty(ctl: &Ctl, prefix: &str, quote: &str) -> Result<(), Exit> {
     let range = pb::RangeRequest {
         key: Bytes::from(prefix.to_owned()),
         range_end: prefix_end(prefix.as_bytes()),
         limit: 1,
         ..Default::default()
     };
-    let found = ctl.block_on(ctl.timed().range(range)).map_err(failed)?;
+    let found = ctl.block_on(ctl.timed().range(range)).map_err(rpc_error)?;
     match found.kvs.is_empty() {
         true => Ok(()),
         false => Err(Exit::input(format!(
@@ -174,25 +174,25 @@ async fn run(client: &Client, prefix: &str, load: Load) -> Result<Outcome, Exit>
     let mut signals = Signals::listen()?;
     let issued = Arc::new(AtomicU64::new(0));
     let start = tokio::time::Instant::now();
-    let mut done = begin(client, prefix, load, &issued, start);
+    let mut done = spawn_writers(client, prefix, load, &issued, start);
     let (mut outcome, mut progress) = (Outcome::default(), Progress::new());
     let interrupted = {
         let mut collecting = std::pin::pin!(async {
             while let Some((took, result)) = done.recv().await {
-                note(&mut outcome, took, result);
+                record(&mut outcome, took, result);
                 let done = outcome.latencies.len() as u64;
-                progress.tell(|| format!("{done} / {} {:3}%", load.requests, done * 100 / load.requests.max(1)));
+                progress.update(|| format!("{done} / {} {:3}%", load.requests, done * 100 / load.requests.max(1)));
             }
         });
         let interrupted = tokio::select! {
             () = &mut collecting => false,
-            () = signals.come() => true,
+            () = signals.recv() => true,
         };
-        tokio::spawn(end_by(signals, prefix.to_owned()));
+        tokio::spawn(exit_on_signal(signals, prefix.to_owned()));
         if interrupted {
             issued.store(load.requests, Ordering::Relaxed);
             // Wait for in-flight puts, because keys written after the cleanup would be left behind.
-            let _in_time = tokio::time::timeout(CLEANUP_TIME, collecting).await;
+            let _in_time = tokio::time::timeout(CLEANUP_TIMEOUT, collecting).await;
         }
         interrupted
     };
@@ -200,33 +200,33 @@ async fn run(client: &Client, prefix: &str, load: Load) -> Result<Outcome, Exit>
 }
 
 /// Spawns the writer tasks. Each has its own connection, and all share one rate limiter.
-fn begin(
+fn spawn_writers(
     client: &Client,
     prefix: &str,
     load: Load,
     issued: &Arc<AtomicU64>,
     start: tokio::time::Instant,
 ) -> mpsc::Receiver<(Duration, Result<(), Error>)> {
-    let pace = load.rate.map(|rate| Arc::new(Pace::new(start, rate)));
+    let limiter = load.rate.map(|rate| Arc::new(RateLimiter::new(start, rate)));
     let (results, done) = mpsc::channel(load.clients);
     for _ in 0..load.clients {
-        let client = client.apart();
-        let (issued, results, prefix, pace) = (issued.clone(), results.clone(), prefix.to_owned(), pace.clone());
+        let client = client.with_new_connections();
+        let (issued, results, prefix, limiter) = (issued.clone(), results.clone(), prefix.to_owned(), limiter.clone());
         tokio::spawn(async move {
             loop {
                 let n = issued.fetch_add(1, Ordering::Relaxed);
                 if n >= load.requests {
                     return;
                 }
-                if let Some(pace) = &pace {
-                    tokio::time::sleep_until(pace.next()).await;
+                if let Some(limiter) = &limiter {
+                    tokio::time::sleep_until(limiter.next()).await;
                     if start.elapsed() >= Duration::from_secs(PERF_SECONDS) {
                         return;
                     }
                 }
-                let begun = Instant::now();
+                let sent_at = Instant::now();
                 let outcome = client.put(request(&prefix, n, load)).await;
-                if results.send((begun.elapsed(), outcome.map(drop))).await.is_err() {
+                if results.send((sent_at.elapsed(), outcome.map(drop))).await.is_err() {
                     return;
                 }
             }
@@ -236,15 +236,15 @@ fn begin(
 }
 
 /// Exits the process on the next signal. This is needed because tokio never restores the default signal handler.
-async fn end_by(mut signals: Signals, prefix: String) {
-    signals.come().await;
-    tell(format!("test keys may remain; to delete them, run: etcdctl del --prefix {prefix}"));
+async fn exit_on_signal(mut signals: Signals, prefix: String) {
+    signals.recv().await;
+    eprint_line(format!("test keys may remain; to delete them, run: etcdctl del --prefix {prefix}"));
     std::process::exit(INTERRUPTED.into());
 }
 
 /// Cleans up after an interrupted workload and returns the exit status.
 fn interrupted(call: &Call, ctl: &Ctl, prefix: &str) -> Exit {
-    let deleted = ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIME), prefix)).map_err(failed);
+    let deleted = ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIMEOUT), prefix)).map_err(rpc_error);
     match deleted.and_then(|deleted| clean_up(call, ctl, &deleted)) {
         Ok(()) => Exit::code(INTERRUPTED),
         Err(exit) => Exit { code: INTERRUPTED, ..exit },
@@ -252,25 +252,25 @@ fn interrupted(call: &Call, ctl: &Ctl, prefix: &str) -> Exit {
 }
 
 /// Spaces requests evenly. There is no burst to catch up after the server has been slow.
-struct Pace {
+struct RateLimiter {
     next: Mutex<tokio::time::Instant>,
-    every: Duration,
+    interval: Duration,
 }
 
-impl Pace {
-    fn new(start: tokio::time::Instant, rate: u64) -> Pace {
-        Pace { next: Mutex::new(start), every: Duration::from_secs_f64(1.0 / rate as f64) }
+impl RateLimiter {
+    fn new(start: tokio::time::Instant, rate: u64) -> RateLimiter {
+        RateLimiter { next: Mutex::new(start), interval: Duration::from_secs_f64(1.0 / rate as f64) }
     }
 
     fn next(&self) -> tokio::time::Instant {
         let mut next = self.next.lock();
         let at = (*next).max(tokio::time::Instant::now());
-        *next = at + self.every;
+        *next = at + self.interval;
         at
     }
 }
 
-fn note(outcome: &mut Outcome, took: Duration, result: Result<(), Error>) {
+fn record(outcome: &mut Outcome, took: Duration, result: Result<(), Error>) {
     match result {
         Ok(()) => outcome.latencies.push(took.as_secs_f64()),
         Err(e) => *outcome.errors.entry(e.to_string()).or_default() += 1,
@@ -296,18 +296,18 @@ async fn delete(client: &Client, prefix: &str) -> Result<pb::DeleteRangeResponse
 
 /// Runs `--auto-compact` and `--auto-defrag` after the test keys are deleted.
 fn clean_up(call: &Call, ctl: &Ctl, deleted: &pb::DeleteRangeResponse) -> Result<(), Exit> {
-    if call.given.is_true("auto-compact") {
+    if call.parsed.is_true("auto-compact") {
         let revision = deleted.header.as_ref().map_or(0, |header| header.revision);
         print_line(format!("Compacting with revision {revision}"))?;
         let request = pb::CompactionRequest { revision, physical: true };
-        ctl.block_on(ctl.client.with_timeout(CLEANUP_TIME).compact(request)).map_err(failed)?;
+        ctl.block_on(ctl.client.with_timeout(CLEANUP_TIMEOUT).compact(request)).map_err(rpc_error)?;
         print_line(format!("Compacted with revision {revision}"))?;
     }
-    if call.given.is_true("auto-defrag") {
+    if call.parsed.is_true("auto-defrag") {
         for endpoint in ctl.client.endpoints() {
             print_line(format!("Defragmenting {endpoint:?}"))?;
-            let one = ctl.client.only(endpoint).with_timeout(CLEANUP_TIME);
-            ctl.block_on(one.defragment(pb::DefragmentRequest {})).map_err(failed)?;
+            let one = ctl.client.with_endpoint(endpoint).with_timeout(CLEANUP_TIMEOUT);
+            ctl.block_on(one.defragment(pb::DefragmentRequest {})).map_err(rpc_error)?;
             print_line(format!("Defragmented {endpoint:?}"))?;
         }
     }
@@ -324,7 +324,7 @@ fn show_errors(errors: &BTreeMap<String, usize>) -> Result<bool, Exit> {
 }
 
 /// Returns the maximum and the standard deviation of the latencies, in seconds.
-fn spread(latencies: &[f64]) -> (f64, f64) {
+fn max_and_stddev(latencies: &[f64]) -> (f64, f64) {
     let count = (latencies.len() as f64).max(1.0);
     let mean = latencies.iter().sum::<f64>() / count;
     let variance = latencies.iter().map(|l| (l - mean).powi(2)).sum::<f64>() / count;
@@ -333,7 +333,7 @@ fn spread(latencies: &[f64]) -> (f64, f64) {
 
 /// Fetches the `process_resident_memory_bytes` metric from `endpoint`.
 fn resident_bytes(ctl: &Ctl, endpoint: &str) -> Option<f64> {
-    let secure = web::secure(&ctl.asked.config, endpoint);
-    let page = async { tokio::time::timeout(CLEANUP_TIME, web::fetch(endpoint, secure, "/metrics")).await };
+    let tls_settings = web::tls_for_endpoint(&ctl.context.config, endpoint);
+    let page = async { tokio::time::timeout(CLEANUP_TIMEOUT, web::fetch(endpoint, tls_settings, "/metrics")).await };
     Metrics::parse(&ctl.block_on(page).ok()?.ok()?.body).sum("process_resident_memory_bytes")
 }

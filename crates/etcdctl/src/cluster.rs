@@ -1,14 +1,14 @@
 //! Cluster maintenance commands: `endpoint`, `member`, `alarm`, `defrag`, `move-leader` and `downgrade`.
 
 use crate::globals::Ctl;
-use crate::kv::failed;
+use crate::kv::rpc_error;
 use crate::log;
-use crate::output::{Answer, Format, Health};
+use crate::output::{Output, Format, Health};
 use crate::progress::Progress;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use client::{Cause, Client, Error};
-use cobra::{Call, Exit, Flag, Kind, print, print_line, tell};
+use cobra::{Call, Exit, Flag, Kind, print, print_line, eprint_line};
 
 use std::time::{Duration, Instant};
 
@@ -28,14 +28,14 @@ pub static MEMBER_UPDATE_FLAGS: &[Flag] =
 /// Flags of `member list`.
 pub static MEMBER_LIST_FLAGS: &[Flag] =
     &[Flag::new("consistency", Kind::Text, "l", "Linearizable(l) or Serializable(s)")
-        .offers(&["l", "s"])];
+        .completions(&["l", "s"])];
 
 /// Returns the endpoints to query: those of all members with `--cluster`, otherwise the configured ones.
 fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
-    if !call.given.is_true("cluster") {
+    if !call.parsed.is_true("cluster") {
         // Keep the user's spelling of the endpoints, unless they come from DNS discovery.
-        return Ok(match call.given.text("discovery-srv") {
-            "" => call.given.list("endpoints").to_vec(),
+        return Ok(match call.parsed.text("discovery-srv") {
+            "" => call.parsed.list("endpoints").to_vec(),
             _ => ctl.client.endpoints().to_vec(),
         });
     }
@@ -47,10 +47,10 @@ fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
 
 /// Runs `endpoint health`.
 pub fn health(call: &mut Call) -> Result<(), Exit> {
-    let ctl = Ctl::open_to_look(call)?;
+    let ctl = Ctl::open_lenient(call)?;
     let list = endpoints(call, &ctl)?;
-    let client = ctl.client.with_observer(log::attempts("client"));
-    let clients: Vec<_> = list.into_iter().map(|endpoint| (client.only(&endpoint), endpoint)).collect();
+    let client = ctl.client.with_observer(log::attempt_observer("client"));
+    let clients: Vec<_> = list.into_iter().map(|endpoint| (client.with_endpoint(&endpoint), endpoint)).collect();
     let timeout = ctl.timeout();
     let healths = ctl.block_on(async {
         let (results, mut done) = tokio::sync::mpsc::channel(clients.len().max(1));
@@ -71,7 +71,7 @@ pub fn health(call: &mut Call) -> Result<(), Exit> {
     if ctl.display.format == Format::Simple {
         show_healths(&healths)?;
     } else {
-        ctl.display.show(Answer::Health(&healths))?;
+        ctl.display.print(Output::Health(&healths))?;
     }
     match healths.iter().all(|health| health.error.is_empty()) {
         true => Ok(()),
@@ -86,7 +86,7 @@ fn show_healths(healths: &[Health]) -> Result<(), Exit> {
         if health.error.is_empty() {
             print_line(format!("{endpoint} is healthy: successfully committed proposal: took = {took}"))?;
         } else {
-            tell(format!("{endpoint} is unhealthy: failed to commit proposal: {}", health.error));
+            eprint_line(format!("{endpoint} is unhealthy: failed to commit proposal: {}", health.error));
         }
     }
     Ok(())
@@ -115,7 +115,7 @@ async fn active_alarms(client: &Client) -> String {
                 pb::AlarmType::Corrupt => "CORRUPT ",
             };
             if response.alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Nospace) {
-                client.note(&Cause::refusal(&api::Error::NoSpace));
+                client.record_failure(&Cause::rejected(&api::Error::NoSpace));
             }
             format!("Active Alarm(s): {}", response.alarms.iter().map(name).collect::<String>())
         }
@@ -126,40 +126,40 @@ async fn active_alarms(client: &Client) -> String {
 /// Runs `endpoint status`.
 pub fn status(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut missing = false;
     for endpoint in endpoints(call, &ctl)? {
-        let client = ctl.client.only(&endpoint).with_timeout(ctl.timeout());
+        let client = ctl.client.with_endpoint(&endpoint).with_timeout(ctl.timeout());
         match ctl.block_on(client.status(pb::StatusRequest {})) {
-            Ok(response) => answers.push((endpoint, response)),
+            Ok(response) => responses.push((endpoint, response)),
             Err(e) => {
-                tell(format!("Failed to get the status of endpoint {endpoint} ({e})"));
+                eprint_line(format!("Failed to get the status of endpoint {endpoint} ({e})"));
                 missing = true;
             }
         }
     }
-    ctl.display.show(Answer::Status(&answers))?;
+    ctl.display.print(Output::Status(&responses))?;
     if missing { Err(Exit::code(1)) } else { Ok(()) }
 }
 
 /// Runs `endpoint hashkv`.
 pub fn hash_kv(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
-    let request = pb::HashKvRequest { revision: call.given.int("rev") };
-    let mut answers = Vec::new();
+    let request = pb::HashKvRequest { revision: call.parsed.int("rev") };
+    let mut responses = Vec::new();
     let mut last_error: Option<Error> = None;
     for endpoint in endpoints(call, &ctl)? {
-        let client = ctl.client.only(&endpoint).with_timeout(ctl.timeout());
+        let client = ctl.client.with_endpoint(&endpoint).with_timeout(ctl.timeout());
         match ctl.block_on(client.hash_kv(request)) {
-            Ok(response) => answers.push((endpoint, response)),
+            Ok(response) => responses.push((endpoint, response)),
             Err(e) => {
-                tell(format!("Failed to get the hash of endpoint {endpoint} ({e})"));
+                eprint_line(format!("Failed to get the hash of endpoint {endpoint} ({e})"));
                 last_error = Some(e);
             }
         }
     }
-    ctl.display.show(Answer::HashKv(&answers))?;
-    last_error.map_or(Ok(()), |e| Err(failed(e)))
+    ctl.display.print(Output::HashKv(&responses))?;
+    last_error.map_or(Ok(()), |e| Err(rpc_error(e)))
 }
 
 /// Runs `defrag`.
@@ -168,16 +168,16 @@ pub fn defrag(call: &mut Call) -> Result<(), Exit> {
     let (mut failures, mut progress) = (false, Progress::new());
     let all = endpoints(call, &ctl)?;
     for (n, endpoint) in all.iter().enumerate() {
-        let client = ctl.client.only(endpoint).with_timeout(ctl.timeout());
+        let client = ctl.client.with_endpoint(endpoint).with_timeout(ctl.timeout());
         let start = Instant::now();
-        progress.tell_now(|| format!("defragmenting {endpoint} ({} of {})", n + 1, all.len()));
+        progress.update_now(|| format!("defragmenting {endpoint} ({} of {})", n + 1, all.len()));
         let outcome = ctl.block_on(client.defragment(pb::DefragmentRequest {}));
         progress.clear();
         let took = go::format_duration(start.elapsed());
         match outcome {
             Ok(_) => print_line(format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))?,
             Err(e) => {
-                tell(format!("Failed to defragment etcd member[{endpoint}]. took {took}. ({e})"));
+                eprint_line(format!("Failed to defragment etcd member[{endpoint}]. took {took}. ({e})"));
                 failures = true;
             }
         }
@@ -196,8 +196,8 @@ fn no_arguments(call: &Call, command: &str) -> Result<(), Exit> {
 pub fn alarm_list(call: &mut Call) -> Result<(), Exit> {
     no_arguments(call, "alarm list")?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().alarm(pb::AlarmRequest::default())).map_err(failed)?;
-    ctl.display.show(Answer::Alarm(&response))
+    let response = ctl.block_on(ctl.timed().alarm(pb::AlarmRequest::default())).map_err(rpc_error)?;
+    ctl.display.print(Output::Alarm(&response))
 }
 
 /// Runs `alarm disarm`, which lists the active alarms and deactivates each one.
@@ -217,15 +217,15 @@ pub fn alarm_disarm(call: &mut Call) -> Result<(), Exit> {
         }
         Ok(disarmed)
     });
-    ctl.display.show(Answer::Alarm(&disarmed.map_err(failed)?))
+    ctl.display.print(Output::Alarm(&disarmed.map_err(rpc_error)?))
 }
 
-fn member_id(word: &str) -> Result<u64, Exit> {
-    go::parse_uint(word, 16, 64).map_err(|e| Exit::arguments(format!("bad member ID arg ({e}), expecting ID in Hex")))
+fn member_id(arg: &str) -> Result<u64, Exit> {
+    go::parse_uint(arg, 16, 64).map_err(|e| Exit::arguments(format!("bad member ID arg ({e}), expecting ID in Hex")))
 }
 
 fn peer_urls(call: &Call) -> Result<Vec<String>, Exit> {
-    match call.given.text("peer-urls") {
+    match call.parsed.text("peer-urls") {
         "" => Err(Exit::arguments("member peer urls not provided")),
         urls => Ok(urls.split(',').map(str::to_owned).collect()),
     }
@@ -233,14 +233,14 @@ fn peer_urls(call: &Call) -> Result<Vec<String>, Exit> {
 
 /// Runs `member list`.
 pub fn member_list(call: &mut Call) -> Result<(), Exit> {
-    let linearizable = match call.given.text("consistency") {
+    let linearizable = match call.parsed.text("consistency") {
         "l" => true,
         "s" => false,
         other => return Err(Exit::feature(format!("unknown consistency flag {}", go::quote(other)))),
     };
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().member_list(pb::MemberListRequest { linearizable })).map_err(failed)?;
-    ctl.display.show(Answer::Members(&response))
+    let response = ctl.block_on(ctl.timed().member_list(pb::MemberListRequest { linearizable })).map_err(rpc_error)?;
+    ctl.display.print(Output::Members(&response))
 }
 
 /// Runs `member add NAME --peer-urls=…`.
@@ -248,28 +248,28 @@ pub fn member_add(call: &mut Call) -> Result<(), Exit> {
     match call.args().len() {
         0 => return Err(Exit::arguments("member name not provided")),
         1 => {}
-        words => {
-            let urls = (0..words).map(|at| call.arg(at)).filter(|word| word.to_lowercase().starts_with("http"));
+        count => {
+            let urls = (0..count).map(|at| call.arg(at)).filter(|arg| arg.to_lowercase().starts_with("http"));
             let hints: String = urls.map(|url| format!(", did you mean --peer-urls={url}")).collect();
             return Err(Exit::arguments(format!("too many arguments{hints}")));
         }
     }
     let urls = peer_urls(call)?;
     let name = call.arg(0);
-    let is_learner = call.given.is_true("learner");
+    let is_learner = call.parsed.is_true("learner");
     let ctl = Ctl::open(call)?;
     go::MemberUrl::parse_all(&urls).map_err(Exit::error)?;
     let request = pb::MemberAddRequest { peer_ur_ls: urls, is_learner };
-    let response = ctl.block_on(ctl.timed().member_add(request)).map_err(failed)?;
-    ctl.display.show(Answer::MemberAdd(&response))?;
+    let response = ctl.block_on(ctl.timed().member_add(request)).map_err(rpc_error)?;
+    ctl.display.print(Output::MemberAdd(&response))?;
     if ctl.display.format == Format::Simple {
-        print(started_with(&response, &name, call.given.text("peer-urls")))?;
+        print(new_member_env(&response, &name, call.parsed.text("peer-urls")))?;
     }
     Ok(())
 }
 
 /// Returns the environment variables with which to start the new member.
-fn started_with(response: &pb::MemberAddResponse, name: &str, urls: &str) -> String {
+fn new_member_env(response: &pb::MemberAddResponse, name: &str, urls: &str) -> String {
     let new = response.member.as_ref().map_or(0, |member| member.id);
     let cluster: Vec<String> = response
         .members
@@ -295,8 +295,8 @@ pub fn member_remove(call: &mut Call) -> Result<(), Exit> {
     }
     let id = member_id(&call.arg(0))?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().member_remove(pb::MemberRemoveRequest { id })).map_err(failed)?;
-    ctl.display.show(Answer::MemberRemove(id, &response))
+    let response = ctl.block_on(ctl.timed().member_remove(pb::MemberRemoveRequest { id })).map_err(rpc_error)?;
+    ctl.display.print(Output::MemberRemove(id, &response))
 }
 
 /// Runs `member update ID --peer-urls=…`.
@@ -309,8 +309,8 @@ pub fn member_update(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     go::MemberUrl::parse_all(&peer_ur_ls).map_err(Exit::error)?;
     let request = pb::MemberUpdateRequest { id, peer_ur_ls };
-    let response = ctl.block_on(ctl.timed().member_update(request)).map_err(failed)?;
-    ctl.display.show(Answer::MemberUpdate(id, &response))
+    let response = ctl.block_on(ctl.timed().member_update(request)).map_err(rpc_error)?;
+    ctl.display.print(Output::MemberUpdate(id, &response))
 }
 
 /// Runs `member promote ID`.
@@ -320,8 +320,8 @@ pub fn member_promote(call: &mut Call) -> Result<(), Exit> {
     }
     let id = member_id(&call.arg(0))?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().member_promote(pb::MemberPromoteRequest { id })).map_err(failed)?;
-    ctl.display.show(Answer::MemberPromote(id, &response))
+    let response = ctl.block_on(ctl.timed().member_promote(pb::MemberPromoteRequest { id })).map_err(rpc_error)?;
+    ctl.display.print(Output::MemberPromote(id, &response))
 }
 
 /// Runs `move-leader ID`. Finds the leader among the endpoints and sends the request to it.
@@ -334,12 +334,12 @@ pub fn move_leader(call: &mut Call) -> Result<(), Exit> {
     // All requests share one deadline.
     let timed = ctl.timed();
     for endpoint in timed.endpoints() {
-        let client = timed.only(endpoint);
-        let status = ctl.block_on(client.status(pb::StatusRequest {})).map_err(failed)?;
+        let client = timed.with_endpoint(endpoint);
+        let status = ctl.block_on(client.status(pb::StatusRequest {})).map_err(rpc_error)?;
         let member = status.header.map_or(0, |header| header.member_id);
         if member == status.leader {
-            let response = ctl.block_on(client.move_leader(pb::MoveLeaderRequest { target_id })).map_err(failed)?;
-            return ctl.display.show(Answer::MoveLeader(status.leader, target_id, &response));
+            let response = ctl.block_on(client.move_leader(pb::MoveLeaderRequest { target_id })).map_err(rpc_error)?;
+            return ctl.display.print(Output::MoveLeader(status.leader, target_id, &response));
         }
     }
     Err(Exit::arguments(format!("no leader endpoint given at [{}]", timed.endpoints().join(" "))))
@@ -362,7 +362,7 @@ pub fn downgrade_cancel(call: &mut Call) -> Result<(), Exit> {
 
 fn downgrade(
     call: &mut Call,
-    what: &str,
+    action_name: &str,
     action: pb::downgrade_request::DowngradeAction,
     takes_version: bool,
 ) -> Result<(), Exit> {
@@ -377,6 +377,6 @@ fn downgrade(
     }
     let ctl = Ctl::open(call)?;
     let request = pb::DowngradeRequest { action: action as i32, version };
-    let response = ctl.block_on(ctl.timed().downgrade(request)).map_err(failed)?;
-    ctl.display.show(Answer::Downgrade(what, &response))
+    let response = ctl.block_on(ctl.timed().downgrade(request)).map_err(rpc_error)?;
+    ctl.display.print(Output::Downgrade(action_name, &response))
 }

@@ -19,13 +19,13 @@ pub static PROGRAM: Program = Program {
         ..Command::EMPTY
     },
     groups: &[KEYS, CLUSTER, CONCURRENCY, AUTHENTICATION, UTILITY],
-    pointer: "Use \"etcdctl options\" for a list of global command-line options (applies to all commands).",
-    repeats_errors: cobra::Repeats::Never,
-    former: FORMER,
+    help_footer: "Use \"etcdctl options\" for a list of global command-line options (applies to all commands).",
+    repeats_errors: cobra::RepeatError::Never,
+    removed: REMOVED,
 };
 
 /// Removed commands and flags, each with its replacement. They belong to the v2 API or were otherwise dropped in etcd 3.6.
-const FORMER: &[(&str, &str)] = &[
+const REMOVED: &[(&str, &str)] = &[
     ("ls", "etcdctl get --prefix --keys-only KEY"),
     ("set", "etcdctl put KEY VALUE"),
     ("update", "etcdctl put KEY VALUE"),
@@ -60,15 +60,15 @@ const FORMER: &[(&str, &str)] = &[
     ("defrag --data-dir", "etcdutl defrag --data-dir DIRECTORY, with the member stopped"),
     ("--recursive", "--prefix"),
     ("-r", "--prefix"),
-    ("--quorum", READ_BY_MAJORITY),
-    ("-q", READ_BY_MAJORITY),
+    ("--quorum", QUORUM_HINT),
+    ("-q", QUORUM_HINT),
     ("--sort", "--order=ASCEND with --sort-by (results are sorted by key by default)"),
-    ("--forever", WATCHED_ON),
-    ("-f", WATCHED_ON),
+    ("--forever", FOREVER_HINT),
+    ("-f", FOREVER_HINT),
     ("--after-index", "--rev=REVISION, the first revision to report"),
 ];
-const READ_BY_MAJORITY: &str = "nothing: reads are linearizable unless --consistency=s is given";
-const WATCHED_ON: &str = "nothing: a watch runs until it is interrupted";
+const QUORUM_HINT: &str = "nothing: reads are linearizable unless --consistency=s is given";
+const FOREVER_HINT: &str = "nothing: a watch runs until it is interrupted";
 
 const COMMANDS: &[Command] = &[
     Command {
@@ -182,7 +182,7 @@ const COMMANDS: &[Command] = &[
         long: "Shows a live overview of the cluster members: role, database size, request rates, and disk and network latency.\n\nREQ/S, PUT/S and READ/S are request rates since the previous refresh. FSYNC and PEERS are the p99 latencies of WAL fsyncs and peer round trips. The first screen shows latencies since each member started. Press q or Ctrl-C to quit.",
         group: UTILITY,
         flags: top::FLAGS,
-        is_ours: true,
+        is_extension: true,
         run: Some(top::run),
         ..Command::EMPTY
     },
@@ -190,7 +190,7 @@ const COMMANDS: &[Command] = &[
         usage: "completion [bash|zsh|fish|powershell]",
         short: "Generate completion script",
         group: UTILITY,
-        one_of: completion::SHELLS,
+        valid_args: completion::SHELLS,
         run: Some(completion::run),
         ..Command::EMPTY
     },
@@ -261,7 +261,7 @@ const CHECK: Command = Command {
             usage: "doctor [options]",
             short: "Diagnose current and upcoming problems of all members and suggest fixes",
             long: "Diagnose current and upcoming problems of all members and suggest fixes.\n\nQueries the listed members and the given endpoints. Compares their versions, clocks (from HTTP Date headers, to the second), data (HashKV at one revision), revisions, raft indexes, database sizes and quotas. Also checks alarms, certificates, learners, the number of voters, uncompacted history, and the disk and network latencies in /metrics.\n\nUnless --command-timeout is set, the timeout for hashing grows with the database size.\n\nEach finding is critical, a warning or a note. The exit code is 1 if any finding is critical. The supported output formats are simple and json.",
-            is_ours: true,
+            is_extension: true,
             run: Some(doctor::run),
             ..Command::EMPTY
         },

@@ -1,13 +1,13 @@
 //! The `lock` and `elect` commands. The lock or leadership is held until a signal arrives, the child command exits or the lease is lost.
 
 use crate::globals::Ctl;
-use crate::kv::failed;
+use crate::kv::rpc_error;
 use crate::log;
-use crate::output::Answer;
+use crate::output::Output;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use client::{Election, Mutex, Session};
-use cobra::{Call, Exit, Flag, Kind, tell};
+use cobra::{Call, Exit, Flag, Kind, eprint_line};
 
 use std::ffi::OsStr;
 use std::io;
@@ -44,7 +44,7 @@ impl Signals {
     }
 
     /// Waits for SIGINT or SIGTERM.
-    pub async fn come(&mut self) {
+    pub async fn recv(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
@@ -57,7 +57,7 @@ pub fn lock(call: &mut Call) -> Result<(), Exit> {
     if call.args().is_empty() {
         return Err(Exit::arguments("lock takes a lock name argument and an optional command to execute"));
     }
-    let ttl = call.given.int("ttl");
+    let ttl = call.parsed.int("ttl");
     let name = call.arg(0);
     let command = call.args()[1..].to_vec();
     let ctl = Ctl::open(call)?;
@@ -71,12 +71,12 @@ pub fn lock(call: &mut Call) -> Result<(), Exit> {
                 &[("current-session-ttl", ELECTION_TTL.to_string())],
             );
         }
-        let session = Session::new(&ctl.client, ttl).await.map_err(failed)?;
+        let session = Session::new(&ctl.client, ttl).await.map_err(rpc_error)?;
         let mut signals = Signals::listen()?;
         let mutex = Mutex::new(&session, &name);
         let revision = tokio::select! {
-            revision = mutex.lock() => revision.map_err(failed),
-            () = signals.come() => Err(Exit::error("context canceled")),
+            revision = mutex.lock() => revision.map_err(rpc_error),
+            () = signals.recv() => Err(Exit::error("context canceled")),
             () = session.until_expired() => return Err(Exit::error(EXPIRED)),
         };
         let outcome = match (revision, command.split_first()) {
@@ -91,26 +91,26 @@ pub fn lock(call: &mut Call) -> Result<(), Exit> {
             },
         };
         // If the revoke fails, the lease will expire.
-        let _ = ctl.in_time(session.close()).await;
+        let _ = ctl.with_timeout(session.close()).await;
         outcome
     })
 }
 
 async fn hold(ctl: &Ctl, mutex: &Mutex<'_>, signals: &mut Signals) -> Result<(), Exit> {
     let request = pb::RangeRequest { key: mutex.key(), ..Default::default() };
-    let response = ctl.client.range(request).await.map_err(failed)?;
+    let response = ctl.client.range(request).await.map_err(rpc_error)?;
     if response.kvs.is_empty() {
         return Err(Exit::error("lock lost on init"));
     }
-    ctl.display.show(Answer::Get(&response))?;
-    signals.come().await;
-    mutex.unlock().await.map_err(failed)
+    ctl.display.print(Output::Get(&response))?;
+    signals.recv().await;
+    mutex.unlock().await.map_err(rpc_error)
 }
 
 fn locked_command(mutex: &Mutex<'_>, revision: i64, program: &[u8], arguments: &[Vec<u8>]) -> Command {
     let mut command = Command::new(OsStr::from_bytes(program));
     command
-        .args(arguments.iter().map(|word| OsStr::from_bytes(word)))
+        .args(arguments.iter().map(|arg| OsStr::from_bytes(arg)))
         .env("ETCD_LOCK_KEY", OsStr::from_bytes(&mutex.key()))
         .env("ETCD_LOCK_REV", revision.to_string())
         .stdin(Stdio::null());
@@ -130,24 +130,24 @@ async fn run_locked(
         tokio::select! {
             status = &mut running => status,
             () = session.until_expired() => {
-                tell(format!("Warning: {EXPIRED}: another client may hold the lock now; waiting for the command to exit"));
+                eprint_line(format!("Warning: {EXPIRED}: another client may hold the lock now; waiting for the command to exit"));
                 running.await
             }
         }
     };
-    let unlocked = ctl.in_time(mutex.unlock()).await;
+    let unlocked = ctl.with_timeout(mutex.unlock()).await;
     let code = match &status {
         Ok(status) => status.code().map_or(255, |code| u8::try_from(code).unwrap_or(255)),
         Err(_) => 1,
     };
-    match why_it_failed(program, &status) {
-        Some(why) => Err(Exit::with(code, why)),
-        None => unlocked.map_err(failed),
+    match exec_error(program, &status) {
+        Some(reason) => Err(Exit::with(code, reason)),
+        None => unlocked.map_err(rpc_error),
     }
 }
 
 /// Returns Go's error text for a child command that failed to start or exited unsuccessfully.
-pub fn why_it_failed(program: &[u8], status: &io::Result<ExitStatus>) -> Option<String> {
+pub fn exec_error(program: &[u8], status: &io::Result<ExitStatus>) -> Option<String> {
     match status {
         Ok(status) if status.success() => None,
         Ok(status) => Some(match (status.code(), status.signal()) {
@@ -158,7 +158,7 @@ pub fn why_it_failed(program: &[u8], status: &io::Result<ExitStatus>) -> Option<
         Err(e) if e.kind() == io::ErrorKind::NotFound && !program.contains(&b'/') => {
             Some(format!("exec: {}: executable file not found in $PATH", go::quote(program)))
         }
-        Err(e) => Some(format!("fork/exec {}: {}", String::from_utf8_lossy(program), go::os_text(e))),
+        Err(e) => Some(format!("fork/exec {}: {}", String::from_utf8_lossy(program), go::format_os_error(e))),
     }
 }
 
@@ -182,9 +182,9 @@ pub fn elect(call: &mut Call) -> Result<(), Exit> {
     if count != 1 && count != 2 {
         return Err(Exit::arguments("elect takes one election name argument and an optional proposal argument"));
     }
-    let listens = call.given.is_true("listen");
+    let listens = call.parsed.is_true("listen");
     let name = call.arg(0);
-    let proposal = call.args().get(1).map(|word| Bytes::copy_from_slice(word));
+    let proposal = call.args().get(1).map(|arg| Bytes::copy_from_slice(arg));
     if listens && proposal.is_some() {
         return Err(Exit::arguments("proposal given but -l is set"));
     }
@@ -200,24 +200,24 @@ pub fn elect(call: &mut Call) -> Result<(), Exit> {
 }
 
 fn observe(ctl: &Ctl, name: &str) -> Result<(), Exit> {
-    let mut shown = Ok(());
+    let mut print_result = Ok(());
     ctl.block_on(async {
         let mut signals = Signals::listen()?;
         let watching = Election::observe(&ctl.client, name, |response| {
-            shown = ctl.display.show(Answer::Get(&response));
-            shown.is_ok()
+            print_result = ctl.display.print(Output::Get(&response));
+            print_result.is_ok()
         });
         tokio::select! {
-            outcome = watching => outcome.map_err(failed),
-            () = signals.come() => Ok(()),
+            outcome = watching => outcome.map_err(rpc_error),
+            () = signals.recv() => Ok(()),
         }
     })?;
-    shown
+    print_result
 }
 
 fn campaign(ctl: &Ctl, name: &str, proposal: Bytes) -> Result<(), Exit> {
     ctl.block_on(async {
-        let session = Session::new(&ctl.client, ELECTION_TTL).await.map_err(failed)?;
+        let session = Session::new(&ctl.client, ELECTION_TTL).await.map_err(rpc_error)?;
         let mut signals = Signals::listen()?;
         let election = Election::new(&session, name);
         let outcome = tokio::select! {
@@ -225,22 +225,22 @@ fn campaign(ctl: &Ctl, name: &str, proposal: Bytes) -> Result<(), Exit> {
             () = session.until_expired() => return Err(Exit::error("elect: session expired")),
         };
         // If the revoke fails, the lease will expire.
-        let _ = ctl.in_time(session.close()).await;
+        let _ = ctl.with_timeout(session.close()).await;
         outcome
     })
 }
 
 async fn lead(ctl: &Ctl, election: &Election<'_>, proposal: Bytes, signals: &mut Signals) -> Result<(), Exit> {
     tokio::select! {
-        outcome = election.campaign(proposal) => outcome.map_err(failed)?,
-        () = signals.come() => return Err(Exit::error("context canceled")),
+        outcome = election.campaign(proposal) => outcome.map_err(rpc_error)?,
+        () = signals.recv() => return Err(Exit::error("context canceled")),
     }
     let request = pb::RangeRequest { key: election.key(), ..Default::default() };
-    let response = ctl.client.range(request).await.map_err(failed)?;
+    let response = ctl.client.range(request).await.map_err(rpc_error)?;
     if response.kvs.is_empty() {
-        return Err(failed(client::Error::NotLeader));
+        return Err(rpc_error(client::Error::NotLeader));
     }
-    ctl.display.show(Answer::Get(&response))?;
-    signals.come().await;
-    election.resign().await.map_err(failed)
+    ctl.display.print(Output::Get(&response))?;
+    signals.recv().await;
+    election.resign().await.map_err(rpc_error)
 }

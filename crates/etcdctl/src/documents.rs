@@ -38,12 +38,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_manual_is_fresh() {
+    fn man_page_is_up_to_date() {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/man/etcdctl.1");
-        let kept = std::fs::read_to_string(path).unwrap_or_default();
-        assert!(kept == page(), "docs/man/etcdctl.1 is stale: run `cargo run -p xtask -- docs`");
-        for words in ["get [options] <key> [range_end]", "lease grant <ttl>", "member add", "user passwd"] {
-            assert!(kept.contains(&format!(".SS etcdctl {words}")), "{words}");
+        let committed = std::fs::read_to_string(path).unwrap_or_default();
+        assert!(committed == page(), "docs/man/etcdctl.1 is stale: run `cargo run -p xtask -- docs`");
+        for usage in ["get [options] <key> [range_end]", "lease grant <ttl>", "member add", "user passwd"] {
+            assert!(committed.contains(&format!(".SS etcdctl {usage}")), "{usage}");
         }
     }
 }

@@ -2,12 +2,12 @@
 //!
 //! Setting a variable is equivalent to passing its flag. Two rules are more lenient than in Go's etcdctl 3.7.5, because tutorials and control planes rely on them. If both a flag and its variable are set, the flag wins with a warning, whereas Go exits with code 1. The obsolete `ETCDCTL_API=3` is accepted silently.
 
-use crate::hints::{self, Asked};
+use crate::hints::{self, HintContext};
 use crate::log;
-use crate::output::Display;
+use crate::output::Printer;
 use client::dns::Resolver;
 use client::{Client, Config, Error};
-use cobra::{Call, Exit, Flag, Kind, Parsed, Value, tell};
+use cobra::{Call, Exit, Flag, Kind, Parsed, Value, eprint_line};
 use etcdutl::prompt;
 use go::log_string;
 use std::future::Future;
@@ -21,7 +21,7 @@ const LOGGER: &str = "etcd-client";
 const RECV_BYTES_DEFAULT: i64 = i32::MAX as i64;
 const SEND_BYTES_DEFAULT: i64 = 2 << 20;
 /// Delay after `--command-timeout` before a command without a timeout prints hints about failing endpoints.
-const SILENCE: Duration = Duration::from_secs(1);
+const HINT_DELAY: Duration = Duration::from_secs(1);
 /// Stands for `--command-timeout=0`: ten years, which can be added to any instant without overflow. Go's `txn`, `user`
 /// and `role` commands never time out, so there must be a way to turn the limit off.
 const NO_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
@@ -32,7 +32,7 @@ pub static FLAGS: &[Flag] = &[
     Flag::switch("debug", "enable client-side debug logging").hidden(),
     Flag::new("write-out", Kind::Text, "simple", "set the output format (fields, json, protobuf, simple, table)")
         .short('w')
-        .offers(&["fields", "json", "protobuf", "simple", "table"])
+        .completions(&["fields", "json", "protobuf", "simple", "table"])
         .hidden(),
     Flag::switch("hex", "print byte strings as hex encoded strings").hidden(),
     Flag::new("dial-timeout", Kind::Duration, "2s", "dial timeout for client connections").hidden(),
@@ -61,9 +61,9 @@ pub static FLAGS: &[Flag] = &[
 pub struct Ctl {
     runtime: Runtime,
     pub client: Client,
-    pub display: Display,
+    pub display: Printer,
     /// The client configuration and command line, used to generate hints on failure.
-    pub asked: Asked,
+    pub context: HintContext,
     timeout: Duration,
     timeout_given: bool,
 }
@@ -81,19 +81,19 @@ impl Ctl {
     ///
     /// # Errors
     /// Fails like [`Ctl::open`], except when the login times out or there is no leader.
-    pub fn open_to_look(call: &mut Call) -> Result<Ctl, Exit> {
-        Ctl::set_up_to_look(call, Some(LOGGER))
+    pub fn open_lenient(call: &mut Call) -> Result<Ctl, Exit> {
+        Ctl::set_up_lenient(call, Some(LOGGER))
     }
 
     /// Like `open_lenient`, but does not log failed attempts. For commands that report unreachable members themselves.
     ///
     /// # Errors
     /// Fails like `open_lenient`.
-    pub fn open_to_examine(call: &mut Call) -> Result<Ctl, Exit> {
-        Ctl::set_up_to_look(call, None)
+    pub fn open_quiet(call: &mut Call) -> Result<Ctl, Exit> {
+        Ctl::set_up_lenient(call, None)
     }
 
-    fn set_up_to_look(call: &mut Call, logger: Option<&'static str>) -> Result<Ctl, Exit> {
+    fn set_up_lenient(call: &mut Call, logger: Option<&'static str>) -> Result<Ctl, Exit> {
         Ctl::set_up(call, logger, |config| async move {
             match Client::connect(config.clone()).await {
                 Err(e) if e == Error::DeadlineExceeded || e.is(&api::Error::NoLeader) => Client::new(&config),
@@ -115,72 +115,72 @@ impl Ctl {
         logger: Option<&'static str>,
         connect: impl FnOnce(Config) -> F,
     ) -> Result<Ctl, Exit> {
-        let mut old_names = OLD_NAMES.to_vec();
+        let mut old_names = DEPRECATED_ALIASES.to_vec();
         // Command line flags override environment variables, even when given under a deprecated alias.
-        from_old_names(call, &mut old_names, |flag| format!("--{flag}"));
-        let typed = hints::typed(&call.given, "");
-        from_environment(call);
-        from_old_names(call, &mut old_names, variable_of);
-        let given = &call.given;
-        if given.is_true("debug") {
+        apply_aliases(call, &mut old_names, |flag| format!("--{flag}"));
+        let connection_flags = hints::format_connection_flags(&call.parsed, "");
+        apply_environment(call);
+        apply_aliases(call, &mut old_names, env_var_name);
+        let parsed = &call.parsed;
+        if parsed.is_true("debug") {
             debug_dump(call);
         }
-        refuse_what_is_wrong(given)?;
-        let endpoints = endpoints(given)?;
-        let display = Display::from_flags(given)?;
-        cobra::advice::set_output_format(given.text("write-out"));
-        let user = user(given)?;
-        let token = Some(given.text("auth-jwt-token").to_owned()).filter(|token| !token.is_empty());
-        let config = Config { user, token, tls: tls(given, ""), ..settings(given, endpoints, logger)? };
+        validate_tls_flags(parsed)?;
+        let endpoints = endpoints(parsed)?;
+        let display = Printer::from_flags(parsed)?;
+        cobra::advice::set_output_format(parsed.text("write-out"));
+        let user = user(parsed)?;
+        let token = Some(parsed.text("auth-jwt-token").to_owned()).filter(|token| !token.is_empty());
+        let config = Config { user, token, tls: tls(parsed, ""), ..base_config(parsed, endpoints, logger)? };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|e| Exit::with(2, format!("failed to start the async runtime: {e}")))?;
-        let timeout = match go::clamp(given.nanoseconds("command-timeout")) {
+        let timeout = match go::clamp(parsed.nanoseconds("command-timeout")) {
             Duration::ZERO => NO_TIMEOUT,
             timeout => timeout,
         };
-        let lacks_password = config.user.is_none() && config.token.is_none() && !given.text("user").is_empty();
+        let lacks_password = config.user.is_none() && config.token.is_none() && !parsed.text("user").is_empty();
         let (command, key) = hints::command(call);
-        let asked = Asked { config: config.clone(), command, key, typed, timeout, lacks_password, ..Asked::default() };
-        hints::remember(asked.clone());
-        let client = runtime.block_on(connect(config)).map_err(unconnected)?;
-        let timeout_given = given.was_given("command-timeout");
-        Ok(Ctl { runtime, client, display, asked, timeout, timeout_given })
+        let context = HintContext { config: config.clone(), command, key, connection_flags, timeout, lacks_password, ..HintContext::default() };
+        hints::register(context.clone());
+        let client = runtime.block_on(connect(config)).map_err(connection_error)?;
+        let timeout_given = parsed.is_set("command-timeout");
+        Ok(Ctl { runtime, client, display, context, timeout, timeout_given })
     }
 
     /// Connects to a second cluster. TLS settings come from the flags that start with `prefix`, and all others from the global flags.
     ///
     /// # Errors
     /// Fails like [`Ctl::open`].
-    pub fn client_of_other(
+    pub fn connect_other_cluster(
         &self,
-        given: &Parsed,
+        parsed: &Parsed,
         prefix: &'static str,
         endpoint: String,
         user: Option<(String, String)>,
     ) -> Result<Client, Exit> {
-        check_tls_files(given, prefix)?;
-        let typed = format!(" --endpoints={endpoint}{}", hints::typed(given, prefix));
-        let config = Config { user, tls: tls(given, prefix), ..settings(given, vec![endpoint], Some(LOGGER))? };
-        hints::remember(Asked { prefix, config: config.clone(), typed, timeout: self.timeout, ..Asked::default() });
-        self.block_on(Client::connect(config)).map_err(unconnected)
+        check_tls_files(parsed, prefix)?;
+        let connection_flags = format!(" --endpoints={endpoint}{}", hints::format_connection_flags(parsed, prefix));
+        let config = Config { user, tls: tls(parsed, prefix), ..base_config(parsed, vec![endpoint], Some(LOGGER))? };
+        hints::register(HintContext { prefix, config: config.clone(), connection_flags, timeout: self.timeout, ..HintContext::default() });
+        self.block_on(Client::connect(config)).map_err(connection_error)
     }
 
     /// Runs `future` to completion. Prints hints about failing endpoints if it runs longer than the command timeout.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
-        let told = async {
+        let print_hints = async {
             loop {
                 // A command with a timeout has failed by then, and prints its hints on exit.
-                tokio::time::sleep(self.timeout.saturating_add(SILENCE)).await;
-                hints::print_meanwhile().await;
+                tokio::time::sleep(self.timeout.saturating_add(HINT_DELAY)).await;
+                hints::print_while_waiting().await;
             }
         };
         self.runtime.block_on(async {
             tokio::select! {
                 biased;
-                done = future => done,
-                () = told => unreachable!("the hint loop never returns"),
+                output = future => output,
+                () = print_hints => unreachable!("the hint loop never returns"),
             }
         })
     }
@@ -206,23 +206,23 @@ impl Ctl {
     }
 
     /// Runs `future`, failing with `DeadlineExceeded` after the command timeout.
-    pub async fn in_time<T>(&self, what: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        tokio::time::timeout(self.timeout, what).await.unwrap_or(Err(Error::DeadlineExceeded))
+    pub async fn with_timeout<T>(&self, future: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        tokio::time::timeout(self.timeout, future).await.unwrap_or(Err(Error::DeadlineExceeded))
     }
 
     /// Returns a client that has a deadline only if the user set `--command-timeout`.
-    pub fn timed_if_asked(&self) -> Client {
+    pub fn timed_if_set(&self) -> Client {
         if self.timeout_given { self.timed() } else { self.client.clone() }
     }
 }
 
 /// Returns the name of the environment variable for a flag.
-fn variable_of(flag: &str) -> String {
+fn env_var_name(flag: &str) -> String {
     format!("{PREFIX}{}", flag.to_ascii_uppercase().replace('-', "_"))
 }
 
 /// Sets flags from `ETCDCTL_*` variables. Warns about unknown variables and about variables shadowed by a flag.
-fn from_environment(call: &mut Call) {
+fn apply_environment(call: &mut Call) {
     let mut inherited: Vec<&'static Flag> = Vec::new();
     if let Some((_, parents)) = call.path.split_last() {
         inherited.extend(parents.iter().flat_map(|command| command.persistent));
@@ -235,15 +235,15 @@ fn from_environment(call: &mut Call) {
         }
         if name == "ETCDCTL_API" {
             if !["", "3"].contains(&value.as_str()) {
-                tell(format!(
+                eprint_line(format!(
                     "Warning: ETCDCTL_API={value}: the v2 API has been removed and its keys are not accessible; using v3"
                 ));
             }
             continue;
         }
-        let flag = inherited.iter().find(|flag| variable_of(flag.name) == name);
+        let flag = inherited.iter().find(|flag| env_var_name(flag.name) == name);
         // An empty variable sets nothing.
-        let flag = flag.filter(|flag| !value.is_empty() || call.given.was_given(flag.name));
+        let flag = flag.filter(|flag| !value.is_empty() || call.parsed.is_set(flag.name));
         match flag {
             None => log::warn(
                 "",
@@ -251,7 +251,7 @@ fn from_environment(call: &mut Call) {
                 "unrecognized environment variable",
                 &[("environment-variable", log_string(&format!("{name}={value}")))],
             ),
-            Some(flag) if call.given.was_given(flag.name) => log::warn(
+            Some(flag) if call.parsed.is_set(flag.name) => log::warn(
                 "",
                 "flags/flag.go:86",
                 "conflicting environment variable is shadowed by corresponding command-line flag; the flag is used \
@@ -259,39 +259,39 @@ fn from_environment(call: &mut Call) {
                 &[("environment-variable", log_string(&name))],
             ),
             Some(flag) => match Value::parse(flag.kind, &value) {
-                Ok(value) => call.given.set(flag, value),
-                Err(why) => unreadable(call, flag, &name, &why),
+                Ok(value) => call.parsed.set(flag, value),
+                Err(reason) => handle_invalid_env_var(call, flag, &name, &reason),
             },
         }
     }
 }
 
 /// Warns about an environment variable with an invalid value and falls back to the flag's default. Go silently uses zero instead, so a timeout of `5` without a unit becomes 0. That would matter more here, because all commands use the timeout.
-fn unreadable(call: &mut Call, flag: &'static Flag, variable: &str, why: &str) {
-    let kept = match flag.kind {
+fn handle_invalid_env_var(call: &mut Call, flag: &'static Flag, variable: &str, reason: &str) {
+    let fallback = match flag.kind {
         // As in Go, use `false`, which is the safe value of every boolean flag.
         Kind::Bool => {
-            call.given.set(flag, Value::Bool(false));
+            call.parsed.set(flag, Value::Bool(false));
             "false"
         }
         _ => flag.default,
     };
-    tell(format!("Warning: {variable} is invalid ({why}); --{} is {kept}", flag.name));
+    eprint_line(format!("Warning: {variable} is invalid ({reason}); --{} is {fallback}", flag.name));
 }
 
 /// Deprecated flag names that old tutorials still use, each with its current name.
-const OLD_NAMES: [(&str, &str); 3] = [("cert-file", "cert"), ("key-file", "key"), ("ca-file", "cacert")];
+const DEPRECATED_ALIASES: [(&str, &str); 3] = [("cert-file", "cert"), ("key-file", "key"), ("ca-file", "cacert")];
 
 /// Copies the value of each deprecated alias to its current flag, unless that is set, and removes the alias from `names`. `display_name` formats a flag name for the warning.
-fn from_old_names(call: &mut Call, names: &mut Vec<(&str, &str)>, shown: impl Fn(&str) -> String) {
+fn apply_aliases(call: &mut Call, names: &mut Vec<(&str, &str)>, display_name: impl Fn(&str) -> String) {
     names.retain(|(old, new)| {
-        let text = call.given.text(old).to_owned();
+        let text = call.parsed.text(old).to_owned();
         if text.is_empty() {
             return true;
         }
-        tell(format!("Warning: {} is a deprecated alias of {}", shown(old), shown(new)));
-        if let Some(flag) = FLAGS.iter().find(|flag| flag.name == *new && !call.given.was_given(new)) {
-            call.given.set(flag, Value::Text(text));
+        eprint_line(format!("Warning: {} is a deprecated alias of {}", display_name(old), display_name(new)));
+        if let Some(flag) = FLAGS.iter().find(|flag| flag.name == *new && !call.parsed.is_set(new)) {
+            call.parsed.set(flag, Value::Text(text));
         }
         false
     });
@@ -301,7 +301,7 @@ fn debug_dump(call: &Call) {
     let mut flags: Vec<&Flag> = FLAGS.iter().collect();
     flags.sort_by_key(|flag| flag.name);
     for flag in flags {
-        let value = match call.given.value(flag.name) {
+        let value = match call.parsed.value(flag.name) {
             Some(Value::Bool(b)) => b.to_string(),
             Some(Value::Text(text)) => text.clone(),
             Some(Value::Int(n)) => n.to_string(),
@@ -317,68 +317,68 @@ fn debug_dump(call: &Call) {
             ("password", _) if !value.is_empty() => "***".to_owned(),
             _ => value,
         };
-        tell(format!("{}={value}", variable_of(flag.name)));
+        eprint_line(format!("{}={value}", env_var_name(flag.name)));
     }
 }
 
 /// Builds a client configuration with the size limits, timeouts and logging from the flags.
-fn settings(given: &Parsed, endpoints: Vec<String>, logger: Option<&'static str>) -> Result<Config, Exit> {
-    let (send_bytes_max, recv_bytes_max) = limits(given)?;
+fn base_config(parsed: &Parsed, endpoints: Vec<String>, logger: Option<&'static str>) -> Result<Config, Exit> {
+    let (send_bytes_max, recv_bytes_max) = limits(parsed)?;
     Ok(Config {
         endpoints,
-        dial_timeout: go::clamp(given.nanoseconds("dial-timeout")),
-        keepalive_time: Some(go::clamp(given.nanoseconds("keepalive-time"))),
-        keepalive_timeout: go::clamp(given.nanoseconds("keepalive-timeout")),
+        dial_timeout: go::clamp(parsed.nanoseconds("dial-timeout")),
+        keepalive_time: Some(go::clamp(parsed.nanoseconds("keepalive-time"))),
+        keepalive_timeout: go::clamp(parsed.nanoseconds("keepalive-timeout")),
         send_bytes_max,
         recv_bytes_max,
-        observer: logger.map(log::attempts),
+        observer: logger.map(log::attempt_observer),
         ..Config::default()
     })
 }
 
-fn unconnected(why: Error) -> Exit {
-    Exit::with(2, why.to_string())
+fn connection_error(reason: Error) -> Exit {
+    Exit::with(2, reason.to_string())
 }
 
 /// Returns the endpoints discovered through `--discovery-srv`, or `--endpoints` if there are none.
-fn endpoints(given: &Parsed) -> Result<Vec<String>, Exit> {
-    let domain = given.text("discovery-srv");
+fn endpoints(parsed: &Parsed) -> Result<Vec<String>, Exit> {
+    let domain = parsed.text("discovery-srv");
     let mut found = match domain {
         "" => Vec::new(),
         domain => Resolver::system()
-            .client_endpoints(domain, given.text("discovery-srv-name"))
+            .client_endpoints(domain, parsed.text("discovery-srv-name"))
             .map_err(Exit::error)?
             .into_iter()
             .map(|found| found.url)
             .collect(),
     };
-    if !given.is_true("insecure-discovery") {
+    if !parsed.is_true("insecure-discovery") {
         found.retain(|endpoint: &String| {
             let is_secure = !endpoint.starts_with("http://");
             if !is_secure {
-                tell(format!("ignoring discovered insecure endpoint {}", go::quote(endpoint)));
+                eprint_line(format!("ignoring discovered insecure endpoint {}", go::quote(endpoint)));
             }
             is_secure
         });
     }
     match found.is_empty() {
-        true => Ok(given.list("endpoints").iter().map(|endpoint| endpoint.trim().to_owned()).collect()),
+        true => Ok(parsed.list("endpoints").iter().map(|endpoint| endpoint.trim().to_owned()).collect()),
         false => Ok(found),
     }
 }
 
-fn refuse_what_is_wrong(given: &Parsed) -> Result<(), Exit> {
+fn validate_tls_flags(parsed: &Parsed) -> Result<(), Exit> {
     for name in ["cert", "key", "cacert"] {
-        if given.was_given(name) && given.text(name).is_empty() {
+        if parsed.is_set(name) && parsed.text(name).is_empty() {
             return Err(Exit::arguments(format!("empty string is passed to --{name} option")));
         }
     }
-    check_tls_files(given, "")
+    check_tls_files(parsed, "")
 }
 
 /// Validates the files given by `--cert`, `--key` and `--cacert`. `prefix` is prepended to the flag names.
-fn check_tls_files(given: &Parsed, prefix: &str) -> Result<(), Exit> {
-    let [cert, key, cacert] = ["cert", "key", "cacert"].map(|name| given.text(&format!("{prefix}{name}")));
+fn check_tls_files(parsed: &Parsed, prefix: &str) -> Result<(), Exit> {
+    let [cert, key, cacert] = ["cert", "key", "cacert"].map(|name| parsed.text(&format!("{prefix}{name}")));
     if cert.is_empty() != key.is_empty() {
         let text = format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]");
         return Err(Exit::arguments(text));
@@ -386,50 +386,50 @@ fn check_tls_files(given: &Parsed, prefix: &str) -> Result<(), Exit> {
     for file in [cacert, cert, key].into_iter().filter(|file| !file.is_empty()) {
         tls::read_file(file).map_err(Exit::arguments)?;
     }
-    match tls(given, prefix).filter(|settings| !settings.cert.is_empty() || !settings.trusted_ca.is_empty()) {
-        Some(settings) => tls::Live::open(settings).map(drop).map_err(Exit::arguments),
+    match tls(parsed, prefix).filter(|settings| !settings.cert.is_empty() || !settings.trusted_ca.is_empty()) {
+        Some(settings) => tls::CertStore::open(settings).map(drop).map_err(Exit::arguments),
         None => Ok(()),
     }
 }
 
 /// Returns the TLS settings from the flags that start with `prefix`. Returns `None` if none is set, which leaves the choice to the endpoint's scheme.
-fn tls(given: &Parsed, prefix: &str) -> Option<tls::Settings> {
-    let text = |name: &str| given.text(&format!("{prefix}{name}")).to_owned();
+fn tls(parsed: &Parsed, prefix: &str) -> Option<tls::Settings> {
+    let text = |name: &str| parsed.text(&format!("{prefix}{name}")).to_owned();
     // There is no such flag for a mirror's destination.
-    let skip_verify = prefix.is_empty() && given.is_true("insecure-skip-tls-verify");
+    let skip_verify = prefix.is_empty() && parsed.is_true("insecure-skip-tls-verify");
     let settings = tls::Settings {
         cert: text("cert"),
         key: text("key"),
         trusted_ca: text("cacert"),
         skip_verify,
         // DNS can be spoofed, so discovered endpoints must have a certificate for the discovery domain.
-        server_name: Some(given.text("discovery-srv").to_owned())
-            .filter(|domain| prefix.is_empty() && !domain.is_empty() && !given.is_true("insecure-discovery")),
+        server_name: Some(parsed.text("discovery-srv").to_owned())
+            .filter(|domain| prefix.is_empty() && !domain.is_empty() && !parsed.is_true("insecure-discovery")),
         ..tls::Settings::default()
     };
-    let insecure = given.is_true(&format!("{prefix}insecure-transport"));
-    let nothing = settings == tls::Settings::default();
-    (!nothing || !insecure).then_some(settings)
+    let insecure = parsed.is_true(&format!("{prefix}insecure-transport"));
+    let is_default = settings == tls::Settings::default();
+    (!is_default || !insecure).then_some(settings)
 }
 
-fn user(given: &Parsed) -> Result<Option<(String, String)>, Exit> {
-    let user = given.text("user");
-    if user.is_empty() || !given.text("auth-jwt-token").is_empty() {
+fn user(parsed: &Parsed) -> Result<Option<(String, String)>, Exit> {
+    let user = parsed.text("user");
+    if user.is_empty() || !parsed.text("auth-jwt-token").is_empty() {
         return Ok(None);
     }
-    let password = given.text("password");
+    let password = parsed.text("password");
     if !password.is_empty() {
         return Ok(Some((user.to_owned(), password.to_owned())));
     }
     match user.split_once(':') {
         Some((name, password)) => Ok(Some((name.to_owned(), password.to_owned()))),
         // As in Go, an empty password means no authentication.
-        None => Ok(Some((user.to_owned(), prompt::password("Password: ")?)).filter(|(_, typed)| !typed.is_empty())),
+        None => Ok(Some((user.to_owned(), prompt::password("Password: ")?)).filter(|(_, entered)| !entered.is_empty())),
     }
 }
 
-fn limits(given: &Parsed) -> Result<(usize, usize), Exit> {
-    let (send, recv) = (given.int("max-request-bytes"), given.int("max-recv-bytes"));
+fn limits(parsed: &Parsed) -> Result<(usize, usize), Exit> {
+    let (send, recv) = (parsed.int("max-request-bytes"), parsed.int("max-recv-bytes"));
     if send > 0 && recv > 0 && send > recv {
         let text = format!("gRPC message recv limit ({recv} bytes) must be greater than send limit ({send} bytes)");
         return Err(Exit::with(2, text));

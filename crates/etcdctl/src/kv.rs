@@ -1,11 +1,11 @@
 //! The `get`, `put`, `del` and `compaction` commands. `txn` reuses their argument parsers.
 
 use crate::globals::Ctl;
-use crate::output::{Answer, Format};
+use crate::output::{Output, Format};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use client::{Client, Error, prefix_end};
-use cobra::{Call, Exit, Flag, Kind, Parsed, print_line, tell};
+use cobra::{Call, Exit, Flag, Kind, Parsed, print_line, eprint_line};
 
 use pb::range_request::{SortOrder, SortTarget};
 use std::io::Read as _;
@@ -19,11 +19,11 @@ pub const RANGE_WARNING_WAIT: Duration = Duration::from_secs(2);
 /// Flags of `get`.
 pub static GET_FLAGS: &[Flag] = &[
     Flag::new("consistency", Kind::Text, "l", "Linearizable(l) or Serializable(s)")
-        .offers(&["l", "s"]),
+        .completions(&["l", "s"]),
     Flag::new("order", Kind::Text, "", "Order of results; ASCEND or DESCEND (ASCEND by default)")
-        .offers(&["ASCEND", "DESCEND"]),
+        .completions(&["ASCEND", "DESCEND"]),
     Flag::new("sort-by", Kind::Text, "", "Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION")
-        .offers(&["CREATE", "KEY", "MODIFY", "VALUE", "VERSION"]),
+        .completions(&["CREATE", "KEY", "MODIFY", "VALUE", "VERSION"]),
     Flag::new("limit", Kind::Int, "0", "Maximum number of results"),
     Flag::switch("prefix", "Get keys with matching prefix"),
     Flag::switch("from-key", "Get keys that are greater than or equal to the given key using byte compare"),
@@ -59,23 +59,23 @@ const BOTH_RANGES: &str = "`--prefix` and `--from-key` cannot be set at the same
 const RANGE_AND_END: &str = "too many arguments, only accept one argument when `--prefix` or `--from-key` is set";
 
 /// Converts a request error to an exit with code 1.
-pub fn failed(e: Error) -> Exit {
+pub fn rpc_error(e: Error) -> Exit {
     Exit::error(e)
 }
 
 /// Returns the key and range end from the arguments, applying `--prefix` and `--from-key`.
-fn key_range(given: &Parsed) -> Result<(Bytes, Bytes), Exit> {
-    let word = |at: usize| given.args.get(at).map(|w| Bytes::copy_from_slice(w)).unwrap_or_default();
-    let (prefix, from_key) = (given.is_true("prefix"), given.is_true("from-key"));
-    if (prefix || from_key) && given.args.len() > 1 {
+fn key_range(parsed: &Parsed) -> Result<(Bytes, Bytes), Exit> {
+    let arg = |at: usize| parsed.args.get(at).map(|w| Bytes::copy_from_slice(w)).unwrap_or_default();
+    let (prefix, from_key) = (parsed.is_true("prefix"), parsed.is_true("from-key"));
+    if (prefix || from_key) && parsed.args.len() > 1 {
         return Err(Exit::arguments(RANGE_AND_END));
     }
-    let key = word(0);
+    let key = arg(0);
     match (prefix || from_key, key.is_empty()) {
         (true, true) => Ok((Bytes::from_static(&[0]), Bytes::from_static(&[0]))),
         (true, false) if prefix => Ok((key.clone(), prefix_end(&key))),
         (true, false) => Ok((key, Bytes::from_static(&[0]))),
-        (false, _) => Ok((key, word(1))),
+        (false, _) => Ok((key, arg(1))),
     }
 }
 
@@ -83,35 +83,35 @@ fn key_range(given: &Parsed) -> Result<(Bytes, Bytes), Exit> {
 ///
 /// # Errors
 /// Exits with code 128 for invalid arguments and 4 for an unsupported flag value.
-pub fn range_request(given: &Parsed) -> Result<pb::RangeRequest, Exit> {
-    if given.args.is_empty() {
+pub fn range_request(parsed: &Parsed) -> Result<pb::RangeRequest, Exit> {
+    if parsed.args.is_empty() {
         return Err(Exit::arguments("get command needs one argument as key and an optional argument as range_end"));
     }
-    if given.is_true("prefix") && given.is_true("from-key") {
+    if parsed.is_true("prefix") && parsed.is_true("from-key") {
         return Err(Exit::arguments(BOTH_RANGES));
     }
-    if given.is_true("keys-only") && given.is_true("count-only") {
+    if parsed.is_true("keys-only") && parsed.is_true("count-only") {
         return Err(Exit::arguments("`--keys-only` and `--count-only` cannot be set at the same time, choose one"));
     }
-    let serializable = match given.text("consistency") {
+    let serializable = match parsed.text("consistency") {
         "s" => true,
         "l" => false,
         other => return Err(Exit::feature(format!("unknown consistency flag {}", go::quote(other)))),
     };
-    let (key, range_end) = key_range(given)?;
-    let (order, target) = sort(given)?;
-    revision_bounds(given)?;
-    let positive = |name: &str| given.int(name).max(0);
+    let (key, range_end) = key_range(parsed)?;
+    let (order, target) = sort(parsed)?;
+    revision_bounds(parsed)?;
+    let positive = |name: &str| parsed.int(name).max(0);
     Ok(pb::RangeRequest {
         key,
         range_end,
-        limit: given.int("limit"),
+        limit: parsed.int("limit"),
         revision: positive("rev"),
         sort_order: order as i32,
         sort_target: target as i32,
         serializable,
-        keys_only: given.is_true("keys-only"),
-        count_only: given.is_true("count-only"),
+        keys_only: parsed.is_true("keys-only"),
+        count_only: parsed.is_true("count-only"),
         min_mod_revision: positive("min-mod-rev"),
         max_mod_revision: positive("max-mod-rev"),
         min_create_revision: positive("min-create-rev"),
@@ -119,20 +119,20 @@ pub fn range_request(given: &Parsed) -> Result<pb::RangeRequest, Exit> {
     })
 }
 
-fn sort(given: &Parsed) -> Result<(SortOrder, SortTarget), Exit> {
-    let order = match given.text("order").to_uppercase().as_str() {
+fn sort(parsed: &Parsed) -> Result<(SortOrder, SortTarget), Exit> {
+    let order = match parsed.text("order").to_uppercase().as_str() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
-        _ => return Err(Exit::feature(format!("bad sort order {}", given.text("order")))),
+        _ => return Err(Exit::feature(format!("bad sort order {}", parsed.text("order")))),
     };
-    let target = match given.text("sort-by").to_uppercase().as_str() {
+    let target = match parsed.text("sort-by").to_uppercase().as_str() {
         "" | "KEY" => SortTarget::Key,
         "CREATE" => SortTarget::Create,
         "MODIFY" => SortTarget::Mod,
         "VALUE" => SortTarget::Value,
         "VERSION" => SortTarget::Version,
-        _ => return Err(Exit::feature(format!("bad sort target {}", given.text("sort-by")))),
+        _ => return Err(Exit::feature(format!("bad sort target {}", parsed.text("sort-by")))),
     };
     match (order, target) {
         // The store already returns keys in ascending order.
@@ -141,11 +141,11 @@ fn sort(given: &Parsed) -> Result<(SortOrder, SortTarget), Exit> {
     }
 }
 
-fn revision_bounds(given: &Parsed) -> Result<(), Exit> {
-    for (what, min, max) in [("Create", "min-create-rev", "max-create-rev"), ("Mod", "min-mod-rev", "max-mod-rev")] {
-        let (min, max) = (given.int(min), given.int(max));
+fn revision_bounds(parsed: &Parsed) -> Result<(), Exit> {
+    for (kind, min, max) in [("Create", "min-create-rev", "max-create-rev"), ("Mod", "min-mod-rev", "max-mod-rev")] {
+        let (min, max) = (parsed.int(min), parsed.int(max));
         if max > 0 && min > max {
-            return Err(Exit::feature(format!("getMin{what}Rev(={min}) > getMax{what}Rev(={max})")));
+            return Err(Exit::feature(format!("getMin{kind}Rev(={min}) > getMax{kind}Rev(={max})")));
         }
     }
     Ok(())
@@ -153,69 +153,69 @@ fn revision_bounds(given: &Parsed) -> Result<(), Exit> {
 
 /// Runs `get`.
 pub fn get(call: &mut Call) -> Result<(), Exit> {
-    let request = range_request(&call.given)?;
+    let request = range_request(&call.parsed)?;
     let ctl = Ctl::open(call)?;
     let client = ctl.timed();
-    let response = match call.given.is_true("stream") {
+    let response = match call.parsed.is_true("stream") {
         false => ctl.block_on(client.range(request)),
-        true => ctl.block_on(range_in_pieces(&client, request)),
+        true => ctl.block_on(collect_range_stream(&client, request)),
     }
-    .map_err(failed)?;
+    .map_err(rpc_error)?;
     let mut display = ctl.display;
-    if call.given.is_true("count-only") && display.format != Format::Fields {
+    if call.parsed.is_true("count-only") && display.format != Format::Fields {
         return Err(Exit::arguments("--count-only is only for `--write-out=fields`"));
     }
-    if call.given.is_true("print-value-only") {
+    if call.parsed.is_true("print-value-only") {
         if display.format != Format::Simple {
             return Err(Exit::arguments("print-value-only is only for `--write-out=simple`"));
         }
         display.value_only = true;
     }
-    display.show(Answer::Get(&response))
+    display.print(Output::Get(&response))
 }
 
 /// Reads a range with the RangeStream RPC and merges the chunks. The last chunk carries `header`, `count` and `more`.
-async fn range_in_pieces(client: &Client, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+async fn collect_range_stream(client: &Client, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
     let mut stream = client.range_stream(request).await?;
-    let mut whole = pb::RangeResponse::default();
-    while let Some(piece) = stream.next().await? {
-        let Some(mut piece) = piece.range_response else { continue };
-        whole.kvs.append(&mut piece.kvs);
-        whole.header = piece.header.or(whole.header);
-        whole.more |= piece.more;
-        whole.count = whole.count.max(piece.count);
+    let mut merged = pb::RangeResponse::default();
+    while let Some(chunk) = stream.next().await? {
+        let Some(mut chunk) = chunk.range_response else { continue };
+        merged.kvs.append(&mut chunk.kvs);
+        merged.header = chunk.header.or(merged.header);
+        merged.more |= chunk.more;
+        merged.count = merged.count.max(chunk.count);
     }
-    Ok(whole)
+    Ok(merged)
 }
 
 /// Builds a put request from the arguments of `put`. Calls `stdin` for the value if the arguments have none.
 ///
 /// # Errors
 /// Exits with code 128 for invalid arguments.
-pub fn put_request(given: &Parsed, stdin: impl FnOnce() -> Option<Vec<u8>>) -> Result<pb::PutRequest, Exit> {
-    let Some(key) = given.args.first() else {
+pub fn put_request(parsed: &Parsed, stdin: impl FnOnce() -> Option<Vec<u8>>) -> Result<pb::PutRequest, Exit> {
+    let Some(key) = parsed.args.first() else {
         return Err(Exit::arguments("put command needs 1 argument and input from stdin or 2 arguments"));
     };
-    let ignore_value = given.is_true("ignore-value");
-    if ignore_value && given.args.len() > 1 {
+    let ignore_value = parsed.is_true("ignore-value");
+    if ignore_value && parsed.args.len() > 1 {
         return Err(Exit::arguments("put command needs only 1 argument when 'ignore-value' is set"));
     }
-    let value = match given.args.get(1) {
+    let value = match parsed.args.get(1) {
         _ if ignore_value => Vec::new(),
         Some(value) => value.clone(),
         None => stdin()
             .filter(|value| !value.is_empty())
             .ok_or_else(|| Exit::arguments("put command needs 1 argument and input from stdin or 2 arguments"))?,
     };
-    let lease = go::parse_int(given.text("lease"), 16)
+    let lease = go::parse_int(parsed.text("lease"), 16)
         .map_err(|e| Exit::arguments(format!("bad lease ID ({e}), expecting ID in Hex")))?;
     Ok(pb::PutRequest {
         key: Bytes::copy_from_slice(key),
         value: value.into(),
         lease,
-        prev_kv: given.is_true("prev-kv"),
+        prev_kv: parsed.is_true("prev-kv"),
         ignore_value,
-        ignore_lease: given.is_true("ignore-lease"),
+        ignore_lease: parsed.is_true("ignore-lease"),
     })
 }
 
@@ -227,40 +227,40 @@ fn read_stdin() -> Option<Vec<u8>> {
 
 /// Runs `put`.
 pub fn put(call: &mut Call) -> Result<(), Exit> {
-    let request = put_request(&call.given, read_stdin)?;
+    let request = put_request(&call.parsed, read_stdin)?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().put(request)).map_err(failed)?;
-    ctl.display.show(Answer::Put(&response))
+    let response = ctl.block_on(ctl.timed().put(request)).map_err(rpc_error)?;
+    ctl.display.print(Output::Put(&response))
 }
 
 /// Builds a delete request from the arguments of `del`. Given two keys without `--range`, warns and sleeps for `delay`.
 ///
 /// # Errors
 /// Exits with code 128 for invalid arguments.
-pub fn delete_request(given: &Parsed, think: Duration) -> Result<pb::DeleteRangeRequest, Exit> {
-    if given.args.is_empty() || given.args.len() > 2 {
+pub fn delete_request(parsed: &Parsed, delay: Duration) -> Result<pb::DeleteRangeRequest, Exit> {
+    if parsed.args.is_empty() || parsed.args.len() > 2 {
         return Err(Exit::arguments("del command needs one argument as key and an optional argument as range_end"));
     }
-    if given.is_true("prefix") && given.is_true("from-key") {
+    if parsed.is_true("prefix") && parsed.is_true("from-key") {
         return Err(Exit::arguments(BOTH_RANGES));
     }
-    let (key, range_end) = key_range(given)?;
-    if given.args.len() == 2 && !given.is_true("range") {
+    let (key, range_end) = key_range(parsed)?;
+    if parsed.args.len() == 2 && !parsed.is_true("range") {
         let (from, to) = (go::quote(&key), go::quote(&range_end));
-        tell(format!(
+        eprint_line(format!(
             "Warning: Keys between {from} and {to} will be deleted. Please interrupt the command within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay."
         ));
-        std::thread::sleep(think);
+        std::thread::sleep(delay);
     }
-    Ok(pb::DeleteRangeRequest { key, range_end, prev_kv: given.is_true("prev-kv") })
+    Ok(pb::DeleteRangeRequest { key, range_end, prev_kv: parsed.is_true("prev-kv") })
 }
 
 /// Runs `del`.
 pub fn del(call: &mut Call) -> Result<(), Exit> {
-    let request = delete_request(&call.given, RANGE_WARNING_WAIT)?;
+    let request = delete_request(&call.parsed, RANGE_WARNING_WAIT)?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().delete_range(request)).map_err(failed)?;
-    ctl.display.show(Answer::Del(&response))
+    let response = ctl.block_on(ctl.timed().delete_range(request)).map_err(rpc_error)?;
+    ctl.display.print(Output::Del(&response))
 }
 
 /// Runs `compaction`.
@@ -269,8 +269,8 @@ pub fn compaction(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::arguments("compaction command needs 1 argument"));
     }
     let revision = go::parse_int(&call.arg(0), 10).map_err(Exit::error)?;
-    let physical = call.given.is_true("physical");
+    let physical = call.parsed.is_true("physical");
     let ctl = Ctl::open(call)?;
-    ctl.block_on(ctl.timed().compact(pb::CompactionRequest { revision, physical })).map_err(failed)?;
+    ctl.block_on(ctl.timed().compact(pb::CompactionRequest { revision, physical })).map_err(rpc_error)?;
     print_line(format!("compacted revision {revision}"))
 }

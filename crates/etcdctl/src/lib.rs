@@ -34,9 +34,9 @@ mod web;
 pub use commands::PROGRAM;
 
 /// Runs a command line, given without the program name, and returns the exit code. Prints the error and hints if the command fails.
-pub fn run(words: Vec<std::ffi::OsString>) -> u8 {
+pub fn run(args: Vec<std::ffi::OsString>) -> u8 {
     // Hints come first so that the last line is Go's `Error:` line, which scripts read.
-    cobra::run_with(&PROGRAM, words, hints::print)
+    cobra::run_with(&PROGRAM, args, hints::print)
 }
 
 /// Parsers of untrusted input, exported for fuzzing.

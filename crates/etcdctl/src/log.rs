@@ -1,7 +1,7 @@
 //! Logs to standard error in zap's format, one JSON object per line, as users and scripts expect from Go's etcdctl.
 
 use client::Observer;
-use cobra::tell;
+use cobra::eprint_line;
 use go::log_string;
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ pub fn line(level: &str, logger: &str, caller: &str, message: &str, fields: &[(&
     for (name, value) in fields {
         text += &format!(",{}:{value}", log_string(name));
     }
-    tell(text + "}");
+    eprint_line(text + "}");
 }
 
 /// Logs a message at level `info`.
@@ -46,17 +46,17 @@ fn client_level() -> usize {
     }
     LEVELS.iter().position(|level| level.eq_ignore_ascii_case(&value)).unwrap_or_else(|| {
         let now = jiff::Zoned::now().strftime("%Y/%m/%d %H:%M:%S").to_string();
-        tell(format!("{now} Invalid value for environment variable 'ETCD_CLIENT_DEBUG'. Using default level: 'info'"));
+        eprint_line(format!("{now} Invalid value for environment variable 'ETCD_CLIENT_DEBUG'. Using default level: 'info'"));
         INFO
     })
 }
 
 /// Returns an observer that logs each failed attempt and, at level `debug`, the start of each attempt.
-pub fn attempts(logger: &'static str) -> Observer {
+pub fn attempt_observer(logger: &'static str) -> Observer {
     let level = client_level();
     Arc::new(move |attempt| match &attempt.error {
-        None if level == 0 => begun(logger, attempt),
-        Some(error) if level < ERROR => failed(logger, attempt, error),
+        None if level == 0 => log_attempt_start(logger, attempt),
+        Some(error) if level < ERROR => log_attempt_failure(logger, attempt, error),
         _ => {}
     })
 }
@@ -65,7 +65,7 @@ fn target(attempt: &client::Attempt) -> String {
     log_string(&format!("etcd-endpoints://{}", attempt.target))
 }
 
-fn begun(logger: &str, attempt: &client::Attempt) {
+fn log_attempt_start(logger: &str, attempt: &client::Attempt) {
     line(
         "debug",
         logger,
@@ -79,7 +79,7 @@ fn begun(logger: &str, attempt: &client::Attempt) {
     );
 }
 
-fn failed(logger: &str, attempt: &client::Attempt, error: &str) {
+fn log_attempt_failure(logger: &str, attempt: &client::Attempt, error: &str) {
     let peer = match &attempt.peer {
         Some((peer, local)) => format!("Peer{{Addr: '{peer}', LocalAddr: '{local}', AuthInfo: 'insecure'}}"),
         None => "Peer{Addr: <nil>, LocalAddr: <nil>, AuthInfo: <nil>}".to_owned(),

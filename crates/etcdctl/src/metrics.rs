@@ -80,8 +80,8 @@ impl Histogram {
     }
 
     /// Returns the upper bound of the bucket that contains the quantile `q`, or `None` if the histogram is empty.
-    pub fn quantile(&self, share: f64) -> Option<f64> {
-        let wanted = self.count() * share;
+    pub fn quantile(&self, q: f64) -> Option<f64> {
+        let wanted = self.count() * q;
         let found = self.buckets.iter().find(|(_, count)| *count >= wanted);
         found.filter(|_| self.count() > 0.0).map(|(bound, _)| *bound)
     }

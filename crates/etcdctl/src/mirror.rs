@@ -3,8 +3,8 @@
 //! It first copies the keys at one revision, with one put each. It then watches from the next revision and applies each source revision as a transaction, split if it exceeds `--max-txn-ops`. Leases are not copied. The command runs until it fails.
 
 use crate::globals::Ctl;
-use crate::kv::failed;
-use crate::progress::{PACE, Progress};
+use crate::kv::rpc_error;
+use crate::progress::{REDRAW_INTERVAL, Progress};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::{Event, event::EventType};
 use bytes::Bytes;
@@ -38,17 +38,17 @@ pub fn make_mirror(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("make-mirror takes one destination argument"));
     }
-    let user = destination_user(&call.given)?;
+    let user = destination_user(&call.parsed)?;
     let ctl = Ctl::open(call)?;
-    let destination = ctl.client_of_other(&call.given, "dest-", call.arg(0), user)?;
-    let start = call.given.int("rev").saturating_sub(1).max(0);
-    let names = Names::from_flags(&call.given)?;
-    let ops_max = match call.given.uint("max-txn-ops") {
+    let destination = ctl.connect_other_cluster(&call.parsed, "dest-", call.arg(0), user)?;
+    let start = call.parsed.int("rev").saturating_sub(1).max(0);
+    let prefixes = PrefixMap::from_flags(&call.parsed)?;
+    let ops_max = match call.parsed.uint("max-txn-ops") {
         0 => usize::MAX,
         n => usize::try_from(n).unwrap_or(usize::MAX),
     };
     let copied = Cell::new(0);
-    let mirror = Mirror { source: &ctl.client, destination: &destination, names, ops_max, copied: &copied };
+    let mirror = Mirror { source: &ctl.client, destination: &destination, prefixes, ops_max, copied: &copied };
     ctl.block_on(async {
         tokio::select! {
             outcome = mirror.run(start) => outcome,
@@ -57,8 +57,8 @@ pub fn make_mirror(call: &mut Call) -> Result<(), Exit> {
     })
 }
 
-fn destination_user(given: &Parsed) -> Result<Option<(String, String)>, Exit> {
-    let (user, password) = (given.text("dest-user"), given.text("dest-password"));
+fn destination_user(parsed: &Parsed) -> Result<Option<(String, String)>, Exit> {
+    let (user, password) = (parsed.text("dest-user"), parsed.text("dest-password"));
     if user.is_empty() {
         return Ok(None);
     }
@@ -75,39 +75,39 @@ fn destination_user(given: &Parsed) -> Result<Option<(String, String)>, Exit> {
 async fn report(copied: &Cell<u64>) -> Result<(), Exit> {
     let (mut progress, mut next) = (Progress::new(), Instant::now() + REPORT_INTERVAL);
     loop {
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(REDRAW_INTERVAL).await;
         if Instant::now() >= next {
             progress.clear();
             print_line(copied.get())?;
             next += REPORT_INTERVAL;
         }
-        progress.tell(|| format!("{} changes copied", copied.get()));
+        progress.update(|| format!("{} changes copied", copied.get()));
     }
 }
 
 /// Maps the source key prefix to the destination key prefix.
-struct Names {
+struct PrefixMap {
     prefix: Bytes,
-    renamed: Bytes,
+    dest_prefix: Bytes,
 }
 
-impl Names {
-    fn from_flags(given: &Parsed) -> Result<Names, Exit> {
-        let text = |name: &str| Bytes::copy_from_slice(given.text(name).as_bytes());
-        let (prefix, renamed) = (text("prefix"), text("dest-prefix"));
-        let takes_away = given.is_true("no-dest-prefix");
-        if takes_away && !renamed.is_empty() {
+impl PrefixMap {
+    fn from_flags(parsed: &Parsed) -> Result<PrefixMap, Exit> {
+        let text = |name: &str| Bytes::copy_from_slice(parsed.text(name).as_bytes());
+        let (prefix, dest_prefix) = (text("prefix"), text("dest-prefix"));
+        let strips_prefix = parsed.is_true("no-dest-prefix");
+        if strips_prefix && !dest_prefix.is_empty() {
             let text = "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
             return Err(Exit::arguments(text));
         }
         // The destination prefix defaults to the source prefix. With `--rev`, Go's etcdctl misses this and strips the prefix (docs/COMPAT.md).
-        let keeps = renamed.is_empty() && !takes_away;
-        Ok(Names { renamed: if keeps { prefix.clone() } else { renamed }, prefix })
+        let keeps_prefix = dest_prefix.is_empty() && !strips_prefix;
+        Ok(PrefixMap { dest_prefix: if keeps_prefix { prefix.clone() } else { dest_prefix }, prefix })
     }
 
     fn rename(&self, key: &[u8]) -> Bytes {
         let rest = key.strip_prefix(&*self.prefix).unwrap_or(key);
-        [&self.renamed, rest].concat().into()
+        [&self.dest_prefix, rest].concat().into()
     }
 
     /// Converts a source event to an operation on the destination.
@@ -124,7 +124,7 @@ impl Names {
     /// Groups events into one transaction per revision, split into at most `ops_max` operations each.
     fn transactions(&self, events: &[Event], ops_max: usize) -> Vec<pb::TxnRequest> {
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        let parts = events.chunk_by(|a, b| revision(a) == revision(b)).flat_map(|of_one| of_one.chunks(ops_max));
+        let parts = events.chunk_by(|a, b| revision(a) == revision(b)).flat_map(|group| group.chunks(ops_max));
         let transaction = |part: &[Event]| pb::TxnRequest {
             success: part.iter().map(|event| self.change(event)).collect(),
             ..Default::default()
@@ -137,7 +137,7 @@ impl Names {
 struct Mirror<'a> {
     source: &'a Client,
     destination: &'a Client,
-    names: Names,
+    prefixes: PrefixMap,
     ops_max: usize,
     /// Number of changes written to the destination so far.
     copied: &'a Cell<u64>,
@@ -146,9 +146,9 @@ struct Mirror<'a> {
 impl Mirror<'_> {
     /// Mirrors the changes after revision `start` until an error occurs. If `start` is 0, copies the existing keys first.
     async fn run(&self, start: i64) -> Result<(), Exit> {
-        let prefix = self.names.prefix.clone();
+        let prefix = self.prefixes.prefix.clone();
         let changes = match start {
-            0 => self.copy_all(self.source.mirror(prefix)).await.map_err(failed)?,
+            0 => self.copy_all(self.source.mirror(prefix)).await.map_err(rpc_error)?,
             start => self.source.mirror_from(prefix, start).changes(),
         };
         self.follow(changes).await
@@ -158,7 +158,7 @@ impl Mirror<'_> {
     async fn copy_all(&self, mut all: client::Mirror) -> Result<Watch, Error> {
         while let Some(page) = all.next_page().await? {
             for kv in page.kvs {
-                let key = self.names.rename(&kv.key);
+                let key = self.prefixes.rename(&kv.key);
                 self.destination.put(pb::PutRequest { key, value: kv.value, ..Default::default() }).await?;
                 self.copied.update(|n| n + 1);
             }
@@ -168,16 +168,16 @@ impl Mirror<'_> {
 
     /// Applies watch events to the destination as they arrive.
     async fn follow(&self, mut watch: Watch) -> Result<(), Exit> {
-        while let Some(response) = watch.next().await.map_err(failed)? {
+        while let Some(response) = watch.next().await.map_err(rpc_error)? {
             if response.compact_revision != 0 {
                 return Err(Exit::error(api::Error::Compacted.message()));
             }
             if response.canceled && !response.cancel_reason.is_empty() {
                 return Err(Exit::error(response.cancel_reason));
             }
-            for transaction in self.names.transactions(&response.events, self.ops_max) {
+            for transaction in self.prefixes.transactions(&response.events, self.ops_max) {
                 let changes = transaction.success.len() as u64;
-                self.destination.txn(transaction).await.map_err(failed)?;
+                self.destination.txn(transaction).await.map_err(rpc_error)?;
                 self.copied.update(|n| n + changes);
             }
         }
@@ -191,31 +191,31 @@ mod tests {
     use super::*;
     use api::pb::mvccpb::KeyValue;
 
-    fn names(prefix: &'static str, renamed: &'static str) -> Names {
-        Names { prefix: prefix.into(), renamed: renamed.into() }
+    fn prefix_map(prefix: &'static str, dest_prefix: &'static str) -> PrefixMap {
+        PrefixMap { prefix: prefix.into(), dest_prefix: dest_prefix.into() }
     }
 
     #[test]
-    fn keys_are_renamed_at_their_beginning_only() {
-        for (prefix, renamed, key, named) in
+    fn only_leading_prefix_is_replaced() {
+        for (prefix, dest_prefix, key, expected) in
             [("a/", "b/", "a/a/1", "b/a/1"), ("a/", "", "a/1", "1"), ("", "b/", "1", "b/1"), ("a/", "a/", "a/1", "a/1")]
         {
-            assert_eq!(names(prefix, renamed).rename(key.as_bytes()), named);
+            assert_eq!(prefix_map(prefix, dest_prefix).rename(key.as_bytes()), expected);
         }
     }
 
     #[test]
-    fn a_revision_is_a_transaction_unless_it_is_too_large() {
+    fn revisions_become_txns_of_bounded_size() {
         let event = |key: &'static str, mod_revision| Event {
             kv: Some(KeyValue { key: key.into(), mod_revision, ..Default::default() }),
             ..Default::default()
         };
         let events = [event("a", 2), event("b", 3), event("c", 3), event("d", 3), event("e", 4)];
         let sizes = |ops_max| -> Vec<usize> {
-            names("", "").transactions(&events, ops_max).iter().map(|txn| txn.success.len()).collect()
+            prefix_map("", "").transactions(&events, ops_max).iter().map(|txn| txn.success.len()).collect()
         };
         assert_eq!(sizes(2), [1, 2, 1, 1]);
         assert_eq!(sizes(usize::MAX), [1, 3, 1]);
-        assert_eq!(names("", "").transactions(&[], 2), []);
+        assert_eq!(prefix_map("", "").transactions(&[], 2), []);
     }
 }

@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, Stderr, Write};
 use std::time::{Duration, Instant};
 
 /// Minimum time between redraws of the progress line.
-pub const PACE: Duration = Duration::from_millis(100);
+pub const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// Escape sequence that moves to the start of the line and erases it.
 const CLEAR: &str = "\r\x1b[K";
 
@@ -13,37 +13,37 @@ const CLEAR: &str = "\r\x1b[K";
 pub struct Progress<W: Write = Stderr> {
     /// The terminal, or `None` if progress output is disabled.
     out: Option<W>,
-    shown: Option<Instant>,
+    last_drawn: Option<Instant>,
 }
 
 impl Progress {
     /// Creates a progress line on standard error.
     pub fn new() -> Progress {
         let out = std::io::stderr();
-        Progress { out: Some(out).filter(|out| out.is_terminal() && cobra::advice::is_wanted()), shown: None }
+        Progress { out: Some(out).filter(|out| out.is_terminal() && cobra::advice::is_enabled()), last_drawn: None }
     }
 }
 
 impl<W: Write> Progress<W> {
     /// Redraws the line, at most once per `REDRAW_INTERVAL`.
-    pub fn tell(&mut self, state: impl FnOnce() -> String) {
-        if self.shown.is_none_or(|at| at.elapsed() >= PACE) {
-            self.tell_now(state);
+    pub fn update(&mut self, state: impl FnOnce() -> String) {
+        if self.last_drawn.is_none_or(|at| at.elapsed() >= REDRAW_INTERVAL) {
+            self.update_now(state);
         }
     }
 
     /// Redraws the line immediately.
-    pub fn tell_now(&mut self, state: impl FnOnce() -> String) {
+    pub fn update_now(&mut self, state: impl FnOnce() -> String) {
         if let Some(out) = &mut self.out {
             // A closed terminal must not fail the command.
             drop(write!(out, "{CLEAR}{}", state()).and_then(|()| out.flush()));
-            self.shown = Some(Instant::now());
+            self.last_drawn = Some(Instant::now());
         }
     }
 
     /// Erases the line so that other output can be printed.
     pub fn clear(&mut self) {
-        if let (Some(out), Some(_)) = (&mut self.out, self.shown.take()) {
+        if let (Some(out), Some(_)) = (&mut self.out, self.last_drawn.take()) {
             drop(write!(out, "{CLEAR}").and_then(|()| out.flush()));
         }
     }
@@ -56,10 +56,10 @@ impl<W: Write> Drop for Progress<W> {
 }
 
 /// Formats transfer progress, such as `1.2 GB of 4.8 GB, 25%`.
-pub fn share(done: u64, left: u64) -> String {
+pub fn format_progress(done: u64, left: u64) -> String {
     let all = done.saturating_add(left);
     let percent = u128::from(done) * 100 / u128::from(all.max(1));
-    format!("{} of {}, {percent}%", go::bytes_text(done), go::bytes_text(all))
+    format!("{} of {}, {percent}%", go::format_bytes(done), go::format_bytes(all))
 }
 
 #[cfg(test)]
@@ -67,29 +67,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_rewrites_itself_and_leaves_nothing() {
+    fn line_is_redrawn_and_erased_on_drop() {
         let mut out = Vec::new();
-        let mut progress = Progress { out: Some(&mut out), shown: None };
-        progress.tell(|| "1".to_owned());
-        progress.shown = Some(Instant::now() + Duration::from_secs(60));
-        progress.tell(|| unreachable!("redraws are rate-limited"));
-        progress.tell_now(|| "2".to_owned());
+        let mut progress = Progress { out: Some(&mut out), last_drawn: None };
+        progress.update(|| "1".to_owned());
+        progress.last_drawn = Some(Instant::now() + Duration::from_secs(60));
+        progress.update(|| unreachable!("redraws are rate-limited"));
+        progress.update_now(|| "2".to_owned());
         drop(progress);
         assert_eq!(String::from_utf8_lossy(&out), format!("{CLEAR}1{CLEAR}2{CLEAR}"));
     }
 
     #[test]
-    fn a_share_is_told_in_bytes_and_percent() {
-        assert_eq!(share(1_200_000_000, 3_600_000_000), "1.2 GB of 4.8 GB, 25%");
-        assert_eq!(share(5000, 0), "5.0 kB of 5.0 kB, 100%");
-        assert_eq!(share(0, 0), "0 B of 0 B, 0%");
-        assert!(share(u64::MAX, 1).ends_with(", 100%"));
+    fn progress_shows_bytes_and_percent() {
+        assert_eq!(format_progress(1_200_000_000, 3_600_000_000), "1.2 GB of 4.8 GB, 25%");
+        assert_eq!(format_progress(5000, 0), "5.0 kB of 5.0 kB, 100%");
+        assert_eq!(format_progress(0, 0), "0 B of 0 B, 0%");
+        assert!(format_progress(u64::MAX, 1).ends_with(", 100%"));
     }
 
     #[test]
-    fn nobody_looks_at_a_file() {
-        let mut progress = Progress::<Vec<u8>> { out: None, shown: None };
-        progress.tell(|| unreachable!("progress output is disabled"));
+    fn nothing_is_drawn_without_terminal() {
+        let mut progress = Progress::<Vec<u8>> { out: None, last_drawn: None };
+        progress.update(|| unreachable!("progress output is disabled"));
         progress.clear();
     }
 }

@@ -2,10 +2,10 @@
 
 use crate::globals::Ctl;
 use crate::log;
-use crate::progress::{Progress, share};
+use crate::progress::{Progress, format_progress};
 use client::SaveError;
-use client::snapshot::{self, Saved};
-use cobra::{Call, Exit, print, tell};
+use client::snapshot::{self, SavedSnapshot};
+use cobra::{Call, Exit, print, eprint_line};
 use go::log_string;
 use std::path::Path;
 use std::time::Instant;
@@ -27,7 +27,7 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
     let start = Instant::now();
     let outcome = fetch(&ctl, Path::new(&part), endpoint, start).and_then(|saved| {
         let failed =
-            |e: std::io::Error| Exit::with(5, format!("could not rename {part} to {path} ({})", go::os_text(&e)));
+            |e: std::io::Error| Exit::with(5, format!("could not rename {part} to {path} ({})", go::format_os_error(&e)));
         std::fs::rename(&part, &path).map(|()| saved).map_err(failed)
     });
     if outcome.is_err() {
@@ -36,7 +36,7 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
     }
     let saved = outcome?;
     snapshot::sync_directory_of(Path::new(&path))
-        .map_err(|e| Exit::with(5, format!("sync the directory of {path}: {}", go::os_text(&e))))?;
+        .map_err(|e| Exit::with(5, format!("sync the directory of {path}: {}", go::format_os_error(&e))))?;
     log::info("", "snapshot/v3_snapshot.go:121", "saved", &[("path", log_string(&path))]);
     let mut text = format!("Snapshot saved at {path}\n");
     if !saved.version.is_empty() {
@@ -45,17 +45,17 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
     print(text)
 }
 
-fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved, Exit> {
-    let shown = part.display();
+fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<SavedSnapshot, Exit> {
+    let part_name = part.display();
     let mut file = snapshot::create(part)
-        .map_err(|e| Exit::with(5, format!("could not open {shown} (open {shown}: {})", go::os_text(&e))))?;
+        .map_err(|e| Exit::with(5, format!("could not open {part_name} (open {part_name}: {})", go::format_os_error(&e))))?;
     log::info(
         "",
         "snapshot/v3_snapshot.go:83",
         "created temporary db file",
-        &[("path", log_string(&shown.to_string()))],
+        &[("path", log_string(&part_name.to_string()))],
     );
-    let client = ctl.timed_if_asked();
+    let client = ctl.timed_if_set();
     let saved = ctl.block_on(async {
         let stream = client.snapshot().await.map_err(|e| {
             let error = [("error", log_string(&e.to_string()))];
@@ -71,25 +71,25 @@ fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved
         log::info("client", "v3@v3.7.5/maintenance.go:236", "opened snapshot stream; downloading", &[]);
         log::info("", "snapshot/v3_snapshot.go:96", "fetching snapshot", &[("endpoint", log_string(endpoint))]);
         let mut progress = Progress::new();
-        let told = |saved, left| progress.tell(|| format!("saved {}", share(saved, left)));
-        let outcome = snapshot::receive(stream, &mut file, told).await;
+        let on_progress = |saved, left| progress.update(|| format!("saved {}", format_progress(saved, left)));
+        let outcome = snapshot::receive(stream, &mut file, on_progress).await;
         progress.clear();
         if !matches!(outcome, Err(SaveError::Rpc(_) | SaveError::Io(_))) {
             log::info("client", "v3@v3.7.5/maintenance.go:302", "completed snapshot read; closing", &[]);
         }
         outcome.map_err(|e| match e {
-            SaveError::Io(_) => Exit::with(5, format!("write {shown}: {e}")),
+            SaveError::Io(_) => Exit::with(5, format!("write {part_name}: {e}")),
             _ => Exit::with(5, e.to_string()),
         })
     })?;
-    file.sync_all().map_err(|e| Exit::with(5, format!("sync {shown}: {}", go::os_text(&e))))?;
+    file.sync_all().map_err(|e| Exit::with(5, format!("sync {part_name}: {}", go::format_os_error(&e))))?;
     log::info(
         "",
         "snapshot/v3_snapshot.go:111",
         "fetched snapshot",
         &[
             ("endpoint", log_string(endpoint)),
-            ("size", log_string(&go::bytes_text(saved.size))),
+            ("size", log_string(&go::format_bytes(saved.size))),
             ("took", log_string(&go::format_duration(start.elapsed()))),
             ("etcd-version", log_string(&saved.version)),
         ],
@@ -99,12 +99,12 @@ fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved
 
 /// Runs the deprecated `snapshot status FILE`.
 pub fn status(call: &mut Call) -> Result<(), Exit> {
-    tell("Deprecated: Use `etcdutl snapshot status` instead.\n");
+    eprint_line("Deprecated: Use `etcdutl snapshot status` instead.\n");
     etcdutl::snapshot_status(call)
 }
 
 /// Runs the deprecated `snapshot restore FILE`.
 pub fn restore(call: &mut Call) -> Result<(), Exit> {
-    tell("Deprecated: Use `etcdutl snapshot restore` instead.\n");
+    eprint_line("Deprecated: Use `etcdutl snapshot restore` instead.\n");
     etcdutl::snapshot_restore(call)
 }

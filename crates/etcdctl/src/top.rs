@@ -24,8 +24,8 @@ pub static FLAGS: &[Flag] = &[
 /// Minimum refresh interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// Escape sequences that enter the alternate screen with the cursor hidden, and leave it again.
-const SCREEN: &str = "\x1b[?1049h\x1b[?25l";
-const SCREEN_BACK: &str = "\x1b[?25h\x1b[?1049l";
+const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE_ALT_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
 /// Escape sequence that moves the cursor to the top left and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
@@ -42,26 +42,26 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(Exit::arguments("top command accepts no arguments"));
     }
-    let interval = go::clamp(call.given.nanoseconds("interval")).max(INTERVAL_MIN);
-    let is_once = call.given.is_true("once") || !std::io::stdout().is_terminal();
-    let ctl = Ctl::open_to_examine(call)?;
+    let interval = go::clamp(call.parsed.nanoseconds("interval")).max(INTERVAL_MIN);
+    let is_once = call.parsed.is_true("once") || !std::io::stdout().is_terminal();
+    let ctl = Ctl::open_quiet(call)?;
     if ctl.display.format != Format::Simple {
         return Err(Exit::feature("top supports only the simple output format"));
     }
     // The table already shows unreachable members.
-    hints::silence();
+    hints::suppress();
     if is_once {
-        let sample = ctl.block_on_quietly(look(&ctl));
+        let sample = ctl.block_on_quietly(take_sample(&ctl));
         print(frame(&sample, None))?;
         return match sample.members.iter().any(|member| member.state.is_ok()) {
             true => Ok(()),
             false => Err(Exit::error("no endpoint is reachable")),
         };
     }
-    ctl.block_on_quietly(follow(&ctl, interval))
+    ctl.block_on_quietly(run_interactive(&ctl, interval))
 }
 
-async fn look(ctl: &Ctl) -> Sample {
+async fn take_sample(ctl: &Ctl) -> Sample {
     let at = Instant::now();
     let leases = ctl.client.with_timeout(ctl.timeout() / 2);
     let (members, leases) = tokio::join!(members(ctl), leases.lease_leases(pb::LeaseLeasesRequest {}));
@@ -69,14 +69,14 @@ async fn look(ctl: &Ctl) -> Sample {
 }
 
 /// Redraws the overview until the user presses `q` or a signal arrives.
-async fn follow(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
+async fn run_interactive(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
     let mut signals = Signals::listen()?;
     let mut keys = keys();
     let _screen = Screen::open()?;
     let drawing = async {
         let mut before: Option<Sample> = None;
         loop {
-            let sample = look(ctl).await;
+            let sample = take_sample(ctl).await;
             let frame = frame(&sample, before.as_ref());
             print(format!("{CLEAR}{frame}\nq: quit\n").replace('\n', "\r\n"))?;
             before = Some(sample);
@@ -95,7 +95,7 @@ async fn follow(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
     tokio::select! {
         outcome = drawing => outcome,
         () = quitting => Ok(()),
-        () = signals.come() => Ok(()),
+        () = signals.recv() => Ok(()),
     }
 }
 
@@ -122,8 +122,8 @@ struct Screen {
 impl Screen {
     fn open() -> Result<Screen, Exit> {
         let modes = Modes::set(&["-icanon", "-echo", "min", "1"]);
-        let screen = Screen { _modes: modes.map_err(|e| Exit::error(format!("stty: {}", go::os_text(&e))))? };
-        print(SCREEN)?;
+        let screen = Screen { _modes: modes.map_err(|e| Exit::error(format!("stty: {}", go::format_os_error(&e))))? };
+        print(ENTER_ALT_SCREEN)?;
         Ok(screen)
     }
 }
@@ -131,7 +131,7 @@ impl Screen {
 impl Drop for Screen {
     fn drop(&mut self) {
         // Ignore errors, because a closed terminal does not need to be restored.
-        drop(print(SCREEN_BACK));
+        drop(print(LEAVE_ALT_SCREEN));
     }
 }
 
@@ -151,14 +151,14 @@ fn frame(now: &Sample, before: Option<&Sample>) -> String {
         });
         rows.push(row(member, earlier));
     }
-    head(now) + &aligned(&rows)
+    summary_line(now) + &aligned(&rows)
 }
 
-fn head(now: &Sample) -> String {
+fn summary_line(now: &Sample) -> String {
     let states: Vec<(&Member, &State)> =
         now.members.iter().filter_map(|member| Some((member, member.state.as_ref().ok()?))).collect();
     let leader = states.iter().find(|(member, state)| member.id != 0 && state.leader == member.id);
-    let leader = leader.map_or("none reachable".to_owned(), |(member, _)| member.shown());
+    let leader = leader.map_or("none reachable".to_owned(), |(member, _)| member.display_name());
     let term = states.iter().map(|(_, state)| state.term).max().unwrap_or(0);
     let leases = now.leases.map_or("?".to_owned(), |leases| leases.to_string());
     let count = now.members.len();
@@ -166,12 +166,12 @@ fn head(now: &Sample) -> String {
 }
 
 fn metrics(member: &Member) -> Option<&Metrics> {
-    member.web.as_ref().ok().map(|web| &web.metrics)
+    member.scrape.as_ref().ok().map(|scrape| &scrape.metrics)
 }
 
 fn row(member: &Member, earlier: Option<(&Metrics, f64)>) -> Vec<String> {
     let Ok(state) = &member.state else {
-        let mut row = vec![member.shown(), "unreachable".into()];
+        let mut row = vec![member.display_name(), "unreachable".into()];
         row.resize(COLUMNS.len(), "-".into());
         return row;
     };
@@ -180,7 +180,7 @@ fn row(member: &Member, earlier: Option<(&Metrics, f64)>) -> Vec<String> {
         (_, true) => "learner",
         _ => "follower",
     };
-    let size = |bytes: i64| go::bytes_text(u64::try_from(bytes).unwrap_or(0)).replace(' ', "");
+    let size = |bytes: i64| go::format_bytes(u64::try_from(bytes).unwrap_or(0)).replace(' ', "");
     let percent = if state.quota > 0 { state.size.saturating_mul(100) / state.quota } else { 0 };
     let now = metrics(member);
     let rate = |labels: &str| {
@@ -195,9 +195,9 @@ fn row(member: &Member, earlier: Option<(&Metrics, f64)>) -> Vec<String> {
         let took = now.since(&earlier.map_or(&none, |(earlier, _)| earlier).histogram(name)).quantile(0.99)?;
         Some(if took.is_finite() { format!("{:.0}ms", took * 1000.0) } else { ">8s".into() })
     };
-    let shown = |cell: Option<String>| cell.unwrap_or_else(|| "-".into());
+    let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".into());
     vec![
-        member.shown(),
+        member.display_name(),
         role.into(),
         state.version.clone(),
         state.revision.to_string(),
@@ -205,12 +205,12 @@ fn row(member: &Member, earlier: Option<(&Metrics, f64)>) -> Vec<String> {
         size(state.size),
         size(state.size_in_use),
         format!("{percent}%"),
-        shown(now.and_then(|now| now.sum("etcd_debugging_mvcc_watcher_total")).map(|n| format!("{n:.0}"))),
-        shown(rate("")),
-        shown(rate("grpc_method=\"Put\"")),
-        shown(rate("grpc_method=\"Range\"")),
-        shown(p99("etcd_disk_wal_fsync_duration_seconds")),
-        shown(p99("etcd_network_peer_round_trip_time_seconds")),
+        or_dash(now.and_then(|now| now.sum("etcd_debugging_mvcc_watcher_total")).map(|n| format!("{n:.0}"))),
+        or_dash(rate("")),
+        or_dash(rate("grpc_method=\"Put\"")),
+        or_dash(rate("grpc_method=\"Range\"")),
+        or_dash(p99("etcd_disk_wal_fsync_duration_seconds")),
+        or_dash(p99("etcd_network_peer_round_trip_time_seconds")),
     ]
 }
 
@@ -228,9 +228,9 @@ fn aligned(rows: &[Vec<String>]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::doctor::Web;
+    use crate::doctor::Scrape;
 
-    fn page(puts: u32, quick: u32, slow: u32) -> Web {
+    fn page(puts: u32, quick: u32, slow: u32) -> Scrape {
         let text = format!(
             "grpc_server_handled_total{{grpc_method=\"Put\",grpc_code=\"OK\"}} {puts}\n\
              grpc_server_handled_total{{grpc_method=\"Range\",grpc_code=\"OK\"}} 5\n\
@@ -239,10 +239,10 @@ mod tests {
              etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {}\n",
             quick + slow
         );
-        Web { metrics: Metrics::parse(&text), ..Web::default() }
+        Scrape { metrics: Metrics::parse(&text), ..Scrape::default() }
     }
 
-    fn sample(at: Instant, web: Web) -> Sample {
+    fn sample(at: Instant, scrape: Scrape) -> Sample {
         let state = State {
             leader: 1,
             version: "3.7.5".into(),
@@ -256,12 +256,12 @@ mod tests {
             id: 1,
             name: "m1".into(),
             state: Ok(State { term: 2, ..state.clone() }),
-            web: Ok(web),
+            scrape: Ok(scrape),
             ..Member::default()
         };
         let follower = Member { id: 2, name: "m2".into(), endpoint: "b".into(), state: Ok(state), ..Member::default() };
-        let silent = Member { id: 3, name: "m3".into(), endpoint: "c".into(), ..Member::default() };
-        Sample { at, members: vec![leader, follower, silent], leases: Some(4) }
+        let down = Member { id: 3, name: "m3".into(), endpoint: "c".into(), ..Member::default() };
+        Sample { at, members: vec![leader, follower, down], leases: Some(4) }
     }
 
     fn cells(frame: &str, line: usize) -> Vec<&str> {
@@ -280,14 +280,14 @@ mod tests {
     }
 
     #[test]
-    fn rates_and_latencies_are_those_of_the_time_between_two_samples() {
+    fn rates_and_latencies_cover_the_sample_interval() {
         let start = Instant::now();
         let before = sample(start, page(100, 100, 0));
         let now = sample(start + Duration::from_secs(2), page(300, 100, 10));
         let frame = frame(&now, Some(&before));
         assert_eq!(cells(&frame, 2)[9..], ["100", "100", "0", ">8s", "-"]);
-        let anew = sample(start + Duration::from_secs(2), page(0, 0, 0));
-        let frame = super::frame(&anew, Some(&before));
+        let restarted = sample(start + Duration::from_secs(2), page(0, 0, 0));
+        let frame = super::frame(&restarted, Some(&before));
         assert_eq!(cells(&frame, 2)[9..], ["0", "0", "0", "-", "-"]);
     }
 }

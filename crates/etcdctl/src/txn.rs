@@ -1,10 +1,10 @@
 //! The `txn` command. Reads comparisons, success requests and failure requests from standard input. Each list ends with an empty line.
 
 use crate::globals::Ctl;
-use crate::kv::{self, failed};
-use crate::output::Answer;
+use crate::kv::{self, rpc_error};
+use crate::output::Output;
 use api::pb::etcdserverpb as pb;
-use cobra::{Call, Command, Exit, Flag, Program, parse, print_line, tell, usage};
+use cobra::{Call, Command, Exit, Flag, Program, parse, print_line, eprint_line, usage};
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as Op;
@@ -21,7 +21,7 @@ pub fn txn(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(Exit::arguments("txn command does not accept argument"));
     }
-    let interactive = call.given.is_true("interactive");
+    let interactive = call.parsed.is_true("interactive");
     let ctl = Ctl::open(call)?;
     let prompt = |text: &str| {
         if interactive {
@@ -30,8 +30,8 @@ pub fn txn(call: &mut Call) -> Result<(), Exit> {
         }
     };
     let request = read(call.program, &mut std::io::stdin().lock(), prompt, kv::RANGE_WARNING_WAIT)?;
-    let response = ctl.block_on(ctl.timed().txn(request)).map_err(failed)?;
-    ctl.display.show(Answer::Txn(&response))
+    let response = ctl.block_on(ctl.timed().txn(request)).map_err(rpc_error)?;
+    ctl.display.print(Output::Txn(&response))
 }
 
 /// Parses a transaction from `input`. A range delete without `--range` warns and sleeps for `delete_delay`.
@@ -42,14 +42,14 @@ pub fn read(
     program: &'static Program,
     input: &mut impl BufRead,
     prompt: impl Fn(&str),
-    think: Duration,
+    delete_delay: Duration,
 ) -> Result<pb::TxnRequest, Exit> {
     prompt("compares:");
     let compare = read_list(input, compare)?;
     prompt("success requests (get, put, del):");
-    let success = read_list(input, |line| request(program, line, think))?;
+    let success = read_list(input, |line| request(program, line, delete_delay))?;
     prompt("failure requests (get, put, del):");
-    let failure = read_list(input, |line| request(program, line, think))?;
+    let failure = read_list(input, |line| request(program, line, delete_delay))?;
     Ok(pb::TxnRequest { compare, success, failure })
 }
 
@@ -137,7 +137,7 @@ fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
 }
 
 /// Parses a request line: `get`, `put` or `del` with that command's flags.
-fn request(program: &'static Program, line: &[u8], think: Duration) -> Result<pb::RequestOp, Exit> {
+fn request(program: &'static Program, line: &[u8], delete_delay: Duration) -> Result<pb::RequestOp, Exit> {
     let words = words(line);
     let text = String::from_utf8_lossy(line).into_owned();
     let (name, rest) = match words.split_first() {
@@ -145,19 +145,19 @@ fn request(program: &'static Program, line: &[u8], think: Duration) -> Result<pb
         _ => return Err(Exit::input(format!("invalid txn compare request: {text}"))),
     };
     let name = String::from_utf8_lossy(name).into_owned();
-    let refused = || Exit::input(format!("invalid txn request: {text}"));
+    let invalid = || Exit::input(format!("invalid txn request: {text}"));
     let known = ["get", "put", "del"].contains(&name.as_str());
-    let command = program.root.commands.iter().find(|c| known && c.name() == name).ok_or_else(refused)?;
+    let command = program.root.commands.iter().find(|c| known && c.name() == name).ok_or_else(invalid)?;
     let rest: Vec<OsString> = rest.iter().cloned().map(OsString::from_vec).collect();
     let flags: Vec<&'static Flag> = command.flags.iter().collect();
-    let given = parse(&flags, &rest).map_err(|_| {
-        tell(local_usage(program, command));
-        refused()
+    let parsed = parse(&flags, &rest).map_err(|_| {
+        eprint_line(local_usage(program, command));
+        invalid()
     })?;
     let op = match name.as_str() {
-        "get" => Op::RequestRange(kv::range_request(&given)?),
-        "put" => Op::RequestPut(kv::put_request(&given, || None)?),
-        _ => Op::RequestDeleteRange(kv::delete_request(&given, think)?),
+        "get" => Op::RequestRange(kv::range_request(&parsed)?),
+        "put" => Op::RequestPut(kv::put_request(&parsed, || None)?),
+        _ => Op::RequestDeleteRange(kv::delete_request(&parsed, delete_delay)?),
     };
     Ok(pb::RequestOp { request: Some(op) })
 }
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn comparisons_are_read_as_the_reference_reads_them() {
+    fn comparison_parsing_matches_go() {
         let c = compare(br#"mod("k\x01") > "7" trailing"#).unwrap();
         assert_eq!((c.key.as_ref(), c.target_union), (&b"k\x01"[..], Some(TargetUnion::ModRevision(7))));
         for (line, text) in [

@@ -1,13 +1,13 @@
 //! The `watch` command. Prints events and optionally runs a command for each. Takes one watch from the arguments, or several from standard input.
 
 use crate::globals::Ctl;
-use crate::output::{Answer, Display, event_type};
+use crate::output::{Output, Printer, event_type};
 use crate::txn;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::Event;
 use bytes::Bytes;
 use client::{Client, Watch, prefix_end};
-use cobra::{Call, Exit, Flag, Kind, Parsed, parse, print_line, tell};
+use cobra::{Call, Exit, Flag, Kind, Parsed, parse, print_line, eprint_line};
 
 use std::ffi::{OsStr, OsString};
 use std::io::BufRead as _;
@@ -27,7 +27,7 @@ pub static FLAGS: &[Flag] = &[
 const PROGRESS_MAX: usize = 16;
 
 /// A watch request and the command to run for each event.
-struct Watched {
+struct WatchSpec {
     request: pb::WatchCreateRequest,
     command: Vec<Vec<u8>>,
 }
@@ -37,29 +37,29 @@ const EXCLUSIVE: &str = "`range_end` and `--prefix` are mutually exclusive";
 
 /// Runs `watch`.
 pub fn watch(call: &mut Call) -> Result<(), Exit> {
-    if call.given.is_true("interactive") {
+    if call.parsed.is_true("interactive") {
         return interactive(call);
     }
-    let words = split(&call.given).map_err(Exit::arguments)?;
-    let watched = watched(&call.given, words)?;
+    let args = parse_args(&call.parsed).map_err(Exit::arguments)?;
+    let spec = build_spec(&call.parsed, args)?;
     let ctl = Ctl::open(call)?;
     ctl.block_on(async {
-        let watch = ctl.client.with_leader_required().watch(watched.request);
-        follow(watch, &watched.command, ctl.display, None).await?;
+        let watch = ctl.client.with_leader_required().watch(spec.request);
+        follow(watch, &spec.command, ctl.display, None).await?;
         Err(Exit::with(5, "watch is canceled by the server"))
     })
 }
 
 /// The key, range end and command of a watch, from the arguments and environment.
-struct Words {
+struct WatchArgs {
     key: Vec<u8>,
     range_end: Vec<u8>,
     command: Vec<Vec<u8>>,
 }
 
-fn split(given: &Parsed) -> Result<Words, String> {
-    let (words, command) = given.args.split_at(given.before_dash.unwrap_or(given.args.len()));
-    if given.before_dash.is_some() && command.is_empty() {
+fn parse_args(parsed: &Parsed) -> Result<WatchArgs, String> {
+    let (args, command) = parsed.args.split_at(parsed.before_dash.unwrap_or(parsed.args.len()));
+    if parsed.before_dash.is_some() && command.is_empty() {
         return Err(format!("{BAD_COUNT} (found separator --, but no commands)"));
     }
     let variable = |name: &str| std::env::var_os(name).map(|v| v.as_bytes().to_vec()).unwrap_or_default();
@@ -67,51 +67,51 @@ fn split(given: &Parsed) -> Result<Words, String> {
     if env_key.is_empty() && !env_end.is_empty() {
         return Err("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END=".to_owned() + &go::quote(&env_end));
     }
-    match (words.first(), env_key.is_empty()) {
+    match (args.first(), env_key.is_empty()) {
         (None, true) => Err(BAD_COUNT.to_owned()),
-        (None, false) => Ok(Words { key: env_key, range_end: env_end, command: command.to_vec() }),
-        (Some(key), true) => Ok(Words {
+        (None, false) => Ok(WatchArgs { key: env_key, range_end: env_end, command: command.to_vec() }),
+        (Some(key), true) => Ok(WatchArgs {
             key: key.clone(),
             // As in Go, only the key is used if there are more than two arguments.
-            range_end: words.get(1).filter(|_| words.len() == 2).cloned().unwrap_or_default(),
+            range_end: args.get(1).filter(|_| args.len() == 2).cloned().unwrap_or_default(),
             command: command.to_vec(),
         }),
         (Some(_), false) => Err(format!("{BAD_COUNT} (found conflicting environment key)")),
     }
 }
 
-fn watched(given: &Parsed, words: Words) -> Result<Watched, Exit> {
-    let prefix = given.is_true("prefix");
-    if prefix && !words.range_end.is_empty() {
+fn build_spec(parsed: &Parsed, args: WatchArgs) -> Result<WatchSpec, Exit> {
+    let prefix = parsed.is_true("prefix");
+    if prefix && !args.range_end.is_empty() {
         return Err(Exit::arguments(EXCLUSIVE));
     }
-    let (key, range_end) = match (prefix, words.key.is_empty()) {
+    let (key, range_end) = match (prefix, args.key.is_empty()) {
         (true, true) => (vec![0], Bytes::from_static(&[0])),
-        (true, false) => (words.key.clone(), prefix_end(&words.key)),
-        (false, _) => (words.key, words.range_end.into()),
+        (true, false) => (args.key.clone(), prefix_end(&args.key)),
+        (false, _) => (args.key, args.range_end.into()),
     };
     let request = pb::WatchCreateRequest {
         key: key.into(),
         range_end,
-        start_revision: given.int("rev"),
-        prev_kv: given.is_true("prev-kv"),
-        progress_notify: given.is_true("progress-notify"),
+        start_revision: parsed.int("rev"),
+        prev_kv: parsed.is_true("prev-kv"),
+        progress_notify: parsed.is_true("progress-notify"),
         ..Default::default()
     };
-    Ok(Watched { request, command: words.command })
+    Ok(WatchSpec { request, command: args.command })
 }
 
 /// Prints a watch's responses until it ends. Fails if printing or the per-event command fails.
 async fn follow(
     mut watch: Watch,
     command: &[Vec<u8>],
-    display: Display,
+    display: Printer,
     mut progress: Option<broadcast::Receiver<()>>,
 ) -> Result<(), Exit> {
     loop {
         let response = tokio::select! {
             response = watch.next() => response,
-            Some(()) = asked(&mut progress) => {
+            Some(()) = progress_requested(&mut progress) => {
                 watch.request_progress().await;
                 continue;
             }
@@ -120,7 +120,7 @@ async fn follow(
             Ok(Some(response)) => response,
             Ok(None) => return Ok(()),
             Err(e) => {
-                tell(format!("watch was canceled ({e})"));
+                eprint_line(format!("watch was canceled ({e})"));
                 return Ok(());
             }
         };
@@ -128,8 +128,8 @@ async fn follow(
             continue;
         }
         if response.canceled {
-            tell(format!("watch was canceled ({})", reason(&response)));
-            if is_refusal(&response) {
+            eprint_line(format!("watch was canceled ({})", reason(&response)));
+            if is_rejection(&response) {
                 // Go's client substitutes an empty canceled response here.
                 let header = Some(pb::ResponseHeader::default());
                 response = pb::WatchResponse { header, canceled: true, ..Default::default() };
@@ -139,7 +139,7 @@ async fn follow(
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
             print_line(format!("progress notify: {revision}"))?;
         }
-        display.show(Answer::Watch(&response))?;
+        display.print(Output::Watch(&response))?;
         for event in response.events.iter().filter(|_| !command.is_empty()) {
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
             run(command, event, revision)?;
@@ -147,7 +147,7 @@ async fn follow(
     }
 }
 
-async fn asked(progress: &mut Option<broadcast::Receiver<()>>) -> Option<()> {
+async fn progress_requested(progress: &mut Option<broadcast::Receiver<()>>) -> Option<()> {
     match progress {
         Some(receiver) => receiver.recv().await.ok(),
         None => std::future::pending().await,
@@ -164,13 +164,13 @@ fn is_progress(response: &pb::WatchResponse) -> bool {
 }
 
 /// Returns whether the server rejected the creation of the watch.
-fn is_refusal(response: &pb::WatchResponse) -> bool {
+fn is_rejection(response: &pb::WatchResponse) -> bool {
     response.created && response.canceled && !response.cancel_reason.is_empty()
 }
 
 /// Returns why the watch was canceled, with the text that Go's client uses.
 fn reason(response: &pb::WatchResponse) -> String {
-    if is_refusal(response) {
+    if is_rejection(response) {
         return response.cancel_reason.clone();
     }
     match (response.compact_revision, response.cancel_reason.as_str()) {
@@ -185,19 +185,19 @@ fn run(command: &[Vec<u8>], event: &Event, revision: i64) -> Result<(), Exit> {
     let Some((program, arguments)) = command.split_first() else { return Ok(()) };
     let kv = event.kv.clone().unwrap_or_default();
     let status = Command::new(OsStr::from_bytes(program))
-        .args(arguments.iter().map(|word| OsStr::from_bytes(word)))
+        .args(arguments.iter().map(|arg| OsStr::from_bytes(arg)))
         .env("ETCD_WATCH_REVISION", revision.to_string())
         .env("ETCD_WATCH_EVENT_TYPE", go::quote(event_type(event)))
         .env("ETCD_WATCH_KEY", go::quote(&kv.key))
         .env("ETCD_WATCH_VALUE", go::quote(&kv.value))
         .stdin(Stdio::null())
         .status();
-    let why = crate::concurrency::why_it_failed(program, &status);
-    match why {
+    let error = crate::concurrency::exec_error(program, &status);
+    match error {
         None => Ok(()),
-        Some(why) => {
-            let shown: Vec<String> = command.iter().map(go::quote).collect();
-            tell(format!("command [{}] error ({why})", shown.join(" ")));
+        Some(error) => {
+            let quoted: Vec<String> = command.iter().map(go::quote).collect();
+            eprint_line(format!("command [{}] error ({error})", quoted.join(" ")));
             Err(Exit::code(1))
         }
     }
@@ -222,19 +222,19 @@ fn interactive(call: &mut Call) -> Result<(), Exit> {
                 None => return Err(Exit::input("error reading watch request line: EOF")),
                 Some(Err(e)) => return Err(Exit::input(format!("error reading watch request line: {e}"))),
             };
-            let words: Vec<OsString> = txn::words(&line).into_iter().map(OsString::from_vec).collect();
-            match words.split_first() {
+            let args: Vec<OsString> = txn::words(&line).into_iter().map(OsString::from_vec).collect();
+            match args.split_first() {
                 None => {
                     let line = String::from_utf8_lossy(&line);
-                    tell(format!("Invalid command: {line} (watch and progress supported)"));
+                    eprint_line(format!("Invalid command: {line} (watch and progress supported)"));
                 }
                 Some((first, rest)) if first == "watch" => {
-                    let Some(watched) = line_of_watch(rest)? else { continue };
-                    start(&client, watched, display, &progress, &failures);
+                    let Some(spec) = parse_watch_line(rest)? else { continue };
+                    start(&client, spec, display, &progress, &failures);
                 }
                 Some((first, [])) if first == "progress" => drop(progress.send(())),
                 Some((first, _)) => {
-                    tell(format!("Invalid command {} (only support watch)", first.to_string_lossy()));
+                    eprint_line(format!("Invalid command {} (only support watch)", first.to_string_lossy()));
                 }
             }
         }
@@ -264,21 +264,21 @@ fn read_lines() -> mpsc::Receiver<std::io::Result<Vec<u8>>> {
 }
 
 /// Parses the arguments of an interactive `watch` line. Returns `None` after reporting a non-fatal error.
-fn line_of_watch(words: &[OsString]) -> Result<Option<Watched>, Exit> {
+fn parse_watch_line(args: &[OsString]) -> Result<Option<WatchSpec>, Exit> {
     let flags: Vec<&'static Flag> = FLAGS.iter().collect();
-    let given = parse(&flags, words).map_err(Exit::arguments)?;
-    let words = match split(&given) {
-        Ok(words) => words,
-        Err(e) if e == BAD_COUNT && words.is_empty() => {
-            tell("Invalid command watch (command type or key is not provided)");
+    let parsed = parse(&flags, args).map_err(Exit::arguments)?;
+    let args = match parse_args(&parsed) {
+        Ok(args) => args,
+        Err(e) if e == BAD_COUNT && args.is_empty() => {
+            eprint_line("Invalid command watch (command type or key is not provided)");
             return Ok(None);
         }
         Err(e) => return Err(Exit::arguments(e)),
     };
-    match watched(&given, words) {
-        Ok(watched) => Ok(Some(watched)),
+    match build_spec(&parsed, args) {
+        Ok(spec) => Ok(Some(spec)),
         Err(exit) => {
-            tell(exit.error.unwrap_or_default());
+            eprint_line(exit.error.unwrap_or_default());
             Ok(None)
         }
     }
@@ -286,15 +286,15 @@ fn line_of_watch(words: &[OsString]) -> Result<Option<Watched>, Exit> {
 
 fn start(
     client: &Client,
-    watched: Watched,
-    display: Display,
+    spec: WatchSpec,
+    display: Printer,
     progress: &broadcast::Sender<()>,
     failures: &mpsc::Sender<Exit>,
 ) {
-    let watch = client.watch(watched.request);
+    let watch = client.watch(spec.request);
     let (progress, failures) = (progress.subscribe(), failures.clone());
     tokio::spawn(async move {
-        if let Err(exit) = follow(watch, &watched.command, display, Some(progress)).await {
+        if let Err(exit) = follow(watch, &spec.command, display, Some(progress)).await {
             // The first failure exits the program, so later ones can be dropped.
             let _ = failures.try_send(exit);
         }

@@ -6,7 +6,7 @@
 //!
 //! The command fails if the WAL has committed entries that the database lacks, because they could change users again. A graceful shutdown leaves no such entries.
 
-use crate::standing::Standing;
+use crate::member_state::MemberState;
 use crate::{file, prompt, verify};
 use api::pb::authpb::{Role, User, UserAddOptions};
 use bolt::{Fill, View};
@@ -28,7 +28,7 @@ const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
 pub const COMMAND: Command = Command {
     usage: "auth",
     short: "Manages authentication data of a stopped member",
-    is_ours: true,
+    is_extension: true,
     commands: &[Command {
         usage: "reset-root",
         short: "Resets the root password, or disables authentication",
@@ -45,7 +45,7 @@ pub const COMMAND: Command = Command {
             Flag::new("bcrypt-cost", Kind::Uint, "10", "bcrypt cost of the password hash, 4 to 31; must be the same on all members"),
             Flag::switch("disable", "Disable authentication instead of changing the root password"),
         ],
-        exactly: Some(0),
+        exact_args: Some(0),
         run: Some(reset_root),
         ..Command::EMPTY
     }],
@@ -53,37 +53,37 @@ pub const COMMAND: Command = Command {
 };
 
 fn reset_root(call: &mut Call) -> Result<(), Exit> {
-    let given = &call.given;
-    let (disable, cost) = (given.is_true("disable"), given.uint("bcrypt-cost"));
-    if disable && given.was_given("password-file") {
+    let flags = &call.parsed;
+    let (disable, cost) = (flags.is_true("disable"), flags.uint("bcrypt-cost"));
+    if disable && flags.is_set("password-file") {
         return Err(Exit::arguments("--disable and --password-file are mutually exclusive"));
     }
     if !COSTS.contains(&cost) {
         return Err(Exit::arguments(format!("--bcrypt-cost={cost}: the cost must be from 4 to 31")));
     }
-    let dir = Path::new(given.text("data-dir")).to_owned();
-    let wal_dir = Some(given.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
-    let patience = file::lock_timeout(call);
-    let standing = Standing::of(&dir, wal_dir, patience)?;
-    complete(&standing)?;
-    let change = change(&standing, disable, || password(call, cost as u32, &standing))?;
-    let (others, last) = (standing.members.len().saturating_sub(1), standing.last_change());
-    drop(standing);
-    write(&dir.join("member/snap/db"), patience, &change)?;
+    let dir = Path::new(flags.text("data-dir")).to_owned();
+    let wal_dir = Some(flags.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
+    let lock_timeout = file::lock_timeout(call);
+    let member = MemberState::load(&dir, wal_dir, lock_timeout)?;
+    ensure_fully_applied(&member)?;
+    let change = plan_change(&member, disable, || hash_password(call, cost as u32, &member))?;
+    let (others, last) = (member.members.len().saturating_sub(1), member.last_change());
+    drop(member);
+    write(&dir.join("member/snap/db"), lock_timeout, &change)?;
     verify::directory(&dir, wal_dir)?;
-    explain(&dir, disable, &change)?;
-    if others == 0 { Ok(()) } else { explain_others(disable, others, last) }
+    print_result(&dir, disable, &change)?;
+    if others == 0 { Ok(()) } else { print_cluster_steps(disable, others, last) }
 }
 
 /// Fails if committed entries are still unapplied, because they could change users or be authorized differently after the edit.
-fn complete(standing: &Standing) -> Result<(), Exit> {
-    let (applied, commit) = (standing.applied, standing.state.commit);
+fn ensure_fully_applied(member: &MemberState) -> Result<(), Exit> {
+    let (applied, commit) = (member.applied, member.hard_state.commit);
     if applied >= commit {
         return Ok(());
     }
     Err(Exit::error(format!(
         "{}: the WAL is committed up to index {commit}, but the database has only applied up to {applied}: the member was not stopped gracefully. Start it, stop it with SIGTERM, and run this command again",
-        standing.dir.display()
+        member.dir.display()
     )))
 }
 
@@ -97,7 +97,7 @@ struct Change {
 }
 
 fn get(view: &View, bucket: &str, key: &str) -> Result<Option<Bytes>, Exit> {
-    view.get(bucket.as_bytes(), key.as_bytes()).map_err(file::failed_in(view.path()))
+    view.get(bucket.as_bytes(), key.as_bytes()).map_err(file::db_error_at(view.path()))
 }
 
 /// Reads the auth revision from the database.
@@ -106,8 +106,8 @@ fn revision(view: &View) -> Result<u64, Exit> {
     Ok(stored.get(..8).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes))
 }
 
-fn change(standing: &Standing, disable: bool, hash: impl FnOnce() -> Result<Bytes, Exit>) -> Result<Change, Exit> {
-    let view = standing.db.view();
+fn plan_change(member: &MemberState, disable: bool, hash: impl FnOnce() -> Result<Bytes, Exit>) -> Result<Change, Exit> {
+    let view = member.db.view();
     let was_enabled = get(&view, "auth", "authEnabled")?.is_some_and(|flag| *flag == [1]);
     let revision = revision(&view)?;
     if disable {
@@ -139,8 +139,8 @@ fn change(standing: &Standing, disable: bool, hash: impl FnOnce() -> Result<Byte
 }
 
 /// Reads the new password from `--password-file`, standard input or a terminal prompt.
-fn given_password(call: &Call) -> Result<Vec<u8>, Exit> {
-    let name = call.given.text("password-file");
+fn read_password(call: &Call) -> Result<Vec<u8>, Exit> {
+    let name = call.parsed.text("password-file");
     if name.is_empty() && io::stdin().is_terminal() {
         return prompt::new_password(ROOT).map(String::into_bytes);
     }
@@ -150,7 +150,7 @@ fn given_password(call: &Call) -> Result<Vec<u8>, Exit> {
     };
     line.map_err(|e| {
         let from = if name.is_empty() { "standard input" } else { name };
-        Exit::error(format!("failed to read the password from {from}: {}", go::os_text(&e)))
+        Exit::error(format!("failed to read the password from {from}: {}", go::format_os_error(&e)))
     })
 }
 
@@ -163,8 +163,8 @@ fn first_line(input: impl BufRead) -> io::Result<Vec<u8>> {
 }
 
 /// Reads the new password and hashes it with a salt that is the same on all members.
-fn password(call: &Call, cost: u32, standing: &Standing) -> Result<Bytes, Exit> {
-    let line = given_password(call)?;
+fn hash_password(call: &Call, cost: u32, member: &MemberState) -> Result<Bytes, Exit> {
+    let line = read_password(call)?;
     if line.is_empty() {
         return Err(Exit::error("no password was given: the first line of the input is empty"));
     }
@@ -173,8 +173,8 @@ fn password(call: &Call, cost: u32, standing: &Standing) -> Result<Bytes, Exit> 
     }
     let seed = Sha256::new()
         .chain_update(b"etcdutl auth reset-root")
-        .chain_update(standing.cluster.to_be_bytes())
-        .chain_update(revision(&standing.db.view())?.to_be_bytes())
+        .chain_update(member.cluster_id.to_be_bytes())
+        .chain_update(revision(&member.db.view())?.to_be_bytes())
         .finalize();
     let salt = std::array::from_fn(|at| seed[at]);
     let parts = bcrypt::hash_with_salt(line, cost, salt).map_err(Exit::error)?;
@@ -182,29 +182,29 @@ fn password(call: &Call, cost: u32, standing: &Standing) -> Result<Bytes, Exit> 
 }
 
 /// Writes all records in one transaction.
-fn write(path: &Path, patience: std::time::Duration, change: &Change) -> Result<(), Exit> {
-    let db = file::open(path, false, patience)?;
-    let mut tx = db.begin().map_err(file::failed_in(path))?;
+fn write(path: &Path, lock_timeout: std::time::Duration, change: &Change) -> Result<(), Exit> {
+    let db = file::open(path, false, lock_timeout)?;
+    let mut tx = db.begin().map_err(file::db_error_at(path))?;
     for (bucket, key, value) in &change.records {
-        tx.create_bucket(bucket.as_bytes()).map_err(file::failed_in(path))?;
-        tx.put(bucket.as_bytes(), key.clone(), value.clone(), Fill::Half).map_err(file::failed_in(path))?;
+        tx.create_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
+        tx.put(bucket.as_bytes(), key.clone(), value.clone(), Fill::Half).map_err(file::db_error_at(path))?;
     }
-    tx.commit().map_err(file::failed_in(path))
+    tx.commit().map_err(file::db_error_at(path))
 }
 
-fn explain(dir: &Path, disable: bool, change: &Change) -> Result<(), Exit> {
-    let done = match (disable, change.was_enabled) {
+fn print_result(dir: &Path, disable: bool, change: &Change) -> Result<(), Exit> {
+    let summary = match (disable, change.was_enabled) {
         (true, true) => "authentication is disabled. To enable it again, run: etcdctl auth enable",
         (true, false) => "authentication was already disabled",
         (false, true) => "root has a new password and the root role",
         (false, false) => "root has a new password and the root role; authentication is disabled",
     };
-    print_line(format!("{}: {done}\nauth revision: {}", dir.display(), change.revision))
+    print_line(format!("{}: {summary}\nauth revision: {}", dir.display(), change.revision))
 }
 
 /// Prints the steps that keep the other members consistent. `term` and `index` identify this member's last change.
-fn explain_others(disable: bool, others: usize, (term, index): (u64, u64)) -> Result<(), Exit> {
-    let (again, equal, fault) = match disable {
+fn print_cluster_steps(disable: bool, others: usize, (term, index): (u64, u64)) -> Result<(), Exit> {
+    let (command, marker, consequence) = match disable {
         true => (
             "the same command",
             format!("The last change (here: term {term}, index {index})"),
@@ -215,6 +215,6 @@ fn explain_others(disable: bool, others: usize, (term, index): (u64, u64)) -> Re
         }
     };
     print_line(format!(
-        "The cluster has {others} other members: run {again} on each of them before you start any. {equal} must be the same on all members. A member where it is lower {fault}; remove that member and add it again with an empty data directory."
+        "The cluster has {others} other members: run {command} on each of them before you start any. {marker} must be the same on all members. A member where it is lower {consequence}; remove that member and add it again with an empty data directory."
     ))
 }

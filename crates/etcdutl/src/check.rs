@@ -1,7 +1,7 @@
 //! `check v2store`: reports whether a data directory holds v2 data, as the command of etcd 3.5 does.
 
 use crate::file;
-use crate::standing::Standing;
+use crate::member_state::MemberState;
 use cobra::{Call, Command, Exit, Flag, Kind};
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use std::path::Path;
 pub const COMMAND: Command = Command {
     usage: "check <subcommand>",
     short: "Checks a data directory that no server is using",
-    is_ours: true,
+    is_extension: true,
     commands: &[Command {
         usage: "v2store",
         short: "Counts the v2 keys, users and roles, which this version cannot serve",
@@ -24,8 +24,8 @@ pub const COMMAND: Command = Command {
 };
 
 fn v2store(call: &mut Call) -> Result<(), Exit> {
-    let wal_dir = Some(call.given.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
-    let member = Standing::of(Path::new(call.given.text("data-dir")), wal_dir, file::lock_timeout(call))?;
+    let wal_dir = Some(call.parsed.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
+    let member = MemberState::load(Path::new(call.parsed.text("data-dir")), wal_dir, file::lock_timeout(call))?;
     let data = member.v2_data().map_err(Exit::error)?;
     if !data.is_empty() {
         return Err(Exit::error(format!("detected custom content in v2store: {data}")));

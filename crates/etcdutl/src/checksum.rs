@@ -62,5 +62,5 @@ fn go_slice(bytes: &[u8]) -> String {
 /// The file cannot be opened or read.
 pub fn verify_path(path: &std::path::Path) -> Result<Checksum, cobra::Exit> {
     let verified = File::open(path).and_then(|file| verify(&file));
-    verified.map_err(|e| cobra::Exit::error(format!("read {}: {}", path.display(), go::os_text(&e))))
+    verified.map_err(|e| cobra::Exit::error(format!("read {}: {}", path.display(), go::format_os_error(&e))))
 }

@@ -40,22 +40,22 @@ impl Cluster {
         for (name, peer_urls) in urls {
             let id = member_id(peer_urls, token);
             if members.iter().any(|m: &Member| m.id == id) {
-                return Err(format!("member exists with identical ID {}", shown(id, name, peer_urls)));
+                return Err(format!("member exists with identical ID {}", format_member(id, name, peer_urls)));
             }
             members.push(Member { id, name: name.clone(), peer_urls: peer_urls.clone() });
         }
         members.sort_by_key(|member| member.id);
         let mut hash = Sha1::new();
         members.iter().for_each(|member| hash.update(member.id.to_be_bytes()));
-        Ok(Cluster { id: first_eight(&hash.finalize()), members })
+        Ok(Cluster { id: id_from_digest(&hash.finalize()), members })
     }
 }
 
-fn shown(id: u64, name: &str, urls: &[String]) -> String {
+fn format_member(id: u64, name: &str, urls: &[String]) -> String {
     format!("{{ID:{id:x} name:{name} peerURLs:[{}]}}", urls.join(" "))
 }
 
-fn first_eight(digest: &[u8]) -> u64 {
+fn id_from_digest(digest: &[u8]) -> u64 {
     u64::from_be_bytes(std::array::from_fn(|i| digest[i]))
 }
 
@@ -64,7 +64,7 @@ fn member_id(peer_urls: &[String], token: &str) -> u64 {
     let mut hash = Sha1::new();
     peer_urls.iter().for_each(|url| hash.update(url));
     hash.update(token);
-    first_eight(&hash.finalize())
+    id_from_digest(&hash.finalize())
 }
 
 /// Parses an `--initial-cluster` value of the form `name=url,name=url`.
@@ -101,7 +101,7 @@ pub fn verify(name: &str, urls: &BTreeMap<String, Vec<String>>, advertised: &[St
     let Some(own) = urls.get(name) else {
         return Err(format!("couldn't find local name {} in the initial cluster configuration", go::quote(name)));
     };
-    advertise(name, own, advertised)?;
+    advertise_matches_cluster(name, own, advertised)?;
     let mut seen = BTreeSet::new();
     if urls.values().flatten().all(|url| seen.insert(url)) {
         return Ok(());
@@ -113,13 +113,13 @@ pub fn verify(name: &str, urls: &BTreeMap<String, Vec<String>>, advertised: &[St
 }
 
 /// Checks that the advertised peer URLs match the member's `--initial-cluster` entry, either literally or after DNS resolution.
-fn advertise(name: &str, own: &[String], advertised: &[String]) -> Result<(), String> {
-    let Err(why) = same_addresses(advertised, own) else { return Ok(()) };
+fn advertise_matches_cluster(name: &str, own: &[String], advertised: &[String]) -> Result<(), String> {
+    let Err(reason) = same_addresses(advertised, own) else { return Ok(()) };
     let join = |urls: Vec<&String>| urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
     let missing: Vec<&String> = own.iter().filter(|url| !advertised.contains(url)).collect();
     if !missing.is_empty() {
         return Err(format!(
-            "--initial-cluster has {} but missing from --initial-advertise-peer-urls={} ({why})",
+            "--initial-cluster has {} but missing from --initial-advertise-peer-urls={} ({reason})",
             join(missing),
             advertised.join(",")
         ));
@@ -129,7 +129,7 @@ fn advertise(name: &str, own: &[String], advertised: &[String]) -> Result<(), St
     let surplus: Vec<&str> = advertised.iter().filter(|url| !own.contains(url)).map(String::as_str).collect();
     if surplus.is_empty() {
         let all = advertised.join(",");
-        return Err(format!("failed to resolve {all} to match --initial-cluster={claimed} ({why})"));
+        return Err(format!("failed to resolve {all} to match --initial-cluster={claimed} ({reason})"));
     }
     let surplus = surplus.join(",");
     Err(format!("--initial-advertise-peer-urls has {surplus} but missing from --initial-cluster={claimed}"))
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_those_of_go_etcd() {
+    fn ids_match_go_etcd() {
         let urls = initial_cluster("default=http://localhost:2380").unwrap();
         let cluster = Cluster::new(&urls, "etcd-cluster").unwrap();
         assert_eq!((cluster.id, cluster.members[0].id), (0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_read_as_go_reads_it() {
+    fn initial_cluster_parsing_matches_go() {
         let urls = initial_cluster("b=HTTP://127.0.0.1:2,a=http://127.0.0.1:3,,a= http://127.0.0.1:1,").unwrap();
         let all: Vec<_> = urls.iter().map(|(name, list)| (name.as_str(), list.join(" "))).collect();
         let (a, b) = ("http://127.0.0.1:1 http://127.0.0.1:3".to_owned(), "http://127.0.0.1:2".to_owned());
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_clusters_are_refused_with_etcds_texts() {
+    fn invalid_clusters_fail_with_go_messages() {
         let urls = initial_cluster("a=http://127.0.0.1:1,b=http://127.0.0.1:2").unwrap();
         let own = vec!["http://127.0.0.1:1".to_owned()];
         assert_eq!(verify("a", &urls, &own), Ok(()));

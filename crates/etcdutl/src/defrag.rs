@@ -14,11 +14,11 @@ pub static FLAGS: &[Flag] =
 
 /// Runs `defrag --data-dir DIR`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
-    let dir = call.given.text("data-dir").to_owned();
+    let dir = call.parsed.text("data-dir").to_owned();
     let db = Path::new(&dir).join("member/snap/db");
     defragment(&db, file::lock_timeout(call)).map_err(|exit| {
-        let why = exit.error.unwrap_or_default();
-        Exit::error(format!("Failed to defragment etcd data[{dir}] ({why})"))
+        let reason = exit.error.unwrap_or_default();
+        Exit::error(format!("Failed to defragment etcd data[{dir}] ({reason})"))
     })?;
     crate::verify::directory(Path::new(&dir), None)
 }
@@ -27,26 +27,26 @@ fn sizes(db: &bolt::Db) -> [(&'static str, String); 4] {
     let (size, used) = (db.size(), db.in_use_bytes());
     [
         ("current-db-size-bytes", size.to_string()),
-        ("current-db-size", log_string(&go::bytes_text(size))),
+        ("current-db-size", log_string(&go::format_bytes(size))),
         ("current-db-size-in-use-bytes", used.to_string()),
-        ("current-db-size-in-use", log_string(&go::bytes_text(used))),
+        ("current-db-size-in-use", log_string(&go::format_bytes(used))),
     ]
 }
 
-fn defragment(path: &Path, patience: Duration) -> Result<(), Exit> {
+fn defragment(path: &Path, lock_timeout: Duration) -> Result<(), Exit> {
     file::must_exist(path)?;
     let start = Instant::now();
-    let db = file::open(path, false, patience)?;
-    let shown = ("path", log_string(&path.display().to_string()));
+    let db = file::open(path, false, lock_timeout)?;
+    let path_field = ("path", log_string(&path.display().to_string()));
     let (size, used) = (db.size(), db.in_use_bytes());
-    let fields: Vec<_> = [shown.clone()].into_iter().chain(sizes(&db)).collect();
+    let fields: Vec<_> = [path_field.clone()].into_iter().chain(sizes(&db)).collect();
     log::info("backend/backend.go:537", "defragmenting", &fields);
     let temporary = temporary(path);
     // PIDs repeat in containers, so a killed run may have left a file with this name. Removing it is safe, because this process holds the database lock.
     if let Err(e) = std::fs::remove_file(&temporary)
         && e.kind() != std::io::ErrorKind::NotFound
     {
-        return Err(Exit::error(format!("remove {}: {}", temporary.display(), go::os_text(&e))));
+        return Err(Exit::error(format!("remove {}: {}", temporary.display(), go::format_os_error(&e))));
     }
     let outcome = db
         .compact_to(RealDisk::shared(), &temporary)
@@ -54,7 +54,7 @@ fn defragment(path: &Path, patience: Duration) -> Result<(), Exit> {
         .and_then(|()| {
             std::fs::rename(&temporary, path)
                 .and_then(|()| std::fs::File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all())
-                .map_err(|e| Exit::error(format!("rename {}: {}", temporary.display(), go::os_text(&e))))
+                .map_err(|e| Exit::error(format!("rename {}: {}", temporary.display(), go::format_os_error(&e))))
         });
     if outcome.is_err() {
         // The original file is intact. If the removal fails, the server deletes the temporary file on its next start.
@@ -62,16 +62,16 @@ fn defragment(path: &Path, patience: Duration) -> Result<(), Exit> {
     }
     outcome?;
     drop(db);
-    let db = file::open(path, false, patience)?;
+    let db = file::open(path, false, lock_timeout)?;
     let took = ("took", log_string(&go::format_duration(start.elapsed())));
-    let grown = |now: u64, before: u64| (i128::from(now) - i128::from(before)).to_string();
+    let diff = |now: u64, before: u64| (i128::from(now) - i128::from(before)).to_string();
     let [bytes, text, used_bytes, used_text] = sizes(&db);
     let fields = [
-        shown,
-        ("current-db-size-bytes-diff", grown(db.size(), size)),
+        path_field,
+        ("current-db-size-bytes-diff", diff(db.size(), size)),
         bytes,
         text,
-        ("current-db-size-in-use-bytes-diff", grown(db.in_use_bytes(), used)),
+        ("current-db-size-in-use-bytes-diff", diff(db.in_use_bytes(), used)),
         used_bytes,
         used_text,
         took,

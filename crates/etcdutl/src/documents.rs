@@ -32,14 +32,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_manual_is_fresh() {
+    fn man_page_is_up_to_date() {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/man/etcdutl.1");
-        let kept = std::fs::read_to_string(path).unwrap_or_default();
-        assert!(kept == page(), "docs/man/etcdutl.1 is stale: run `cargo run -p xtask -- docs`");
-        for words in
+        let committed = std::fs::read_to_string(path).unwrap_or_default();
+        assert!(committed == page(), "docs/man/etcdutl.1 is stale: run `cargo run -p xtask -- docs`");
+        for usage in
             ["snapshot restore <filename>", "bbolt surgery freelist rebuild", "auth reset\\-root", "recover <data"]
         {
-            assert!(kept.contains(&format!(".SS etcdutl {words}")), "{words}");
+            assert!(committed.contains(&format!(".SS etcdutl {usage}")), "{usage}");
         }
     }
 }

@@ -25,10 +25,10 @@ pub struct KvHash {
 /// Runs `hashkv FILE`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     let path = call.arg(0);
-    let format = crate::Format::from_flags(&call.given)?;
+    let format = crate::Format::from_flags(&call.parsed)?;
     file::must_exist(Path::new(&path))?;
     let db = file::open(Path::new(&path), true, file::lock_timeout(call))?;
-    let hash = of(&db.view(), call.given.int("rev"))?;
+    let hash = hash_by_rev(&db.view(), call.parsed.int("rev"))?;
     // This is not an error, because comparing hashes helps to find out what a corrupted backup still holds.
     if let Checksum::Mismatch(_) = checksum::verify_path(Path::new(&path))? {
         cobra::advice::hint(format!(
@@ -52,7 +52,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 ///
 /// # Errors
 /// Fails if the revision is compacted or in the future, or the file cannot be read.
-pub fn of(view: &View, revision: i64) -> Result<KvHash, Exit> {
+pub fn hash_by_rev(view: &View, revision: i64) -> Result<KvHash, Exit> {
     let compacted = compact_revision(view)?;
     let mut newest = 1.max(compacted);
     // The latest revision of each key that is live at `revision`.
@@ -79,7 +79,7 @@ pub fn of(view: &View, revision: i64) -> Result<KvHash, Exit> {
     let mut crc = crc32c::crc32c(crate::status::KEY_BUCKET);
     for record in records(view)? {
         let record = record?;
-        if counts(&record, at, compacted, &kept) {
+        if is_hashed(&record, at, compacted, &kept) {
             crc = crc32c::crc32c_append(crc, &record.stored.0);
             crc = crc32c::crc32c_append(crc, &record.stored.1);
         }
@@ -88,7 +88,7 @@ pub fn of(view: &View, revision: i64) -> Result<KvHash, Exit> {
 }
 
 /// Returns whether a record is included in the hash. Records that a running compaction will remove are excluded, so that members agree regardless of their compaction progress.
-fn counts(record: &Record, at: i64, compacted: i64, kept: &HashMap<Bytes, (i64, i64)>) -> bool {
+fn is_hashed(record: &Record, at: i64, compacted: i64, kept: &HashMap<Bytes, (i64, i64)>) -> bool {
     if record.main > at || record.tombstone && record.main == compacted {
         return false;
     }
@@ -99,7 +99,7 @@ fn counts(record: &Record, at: i64, compacted: i64, kept: &HashMap<Bytes, (i64, 
 fn compact_revision(view: &View) -> Result<i64, Exit> {
     let mut newest = -1;
     for name in [&b"scheduledCompactRev"[..], b"finishedCompactRev"] {
-        let stored = view.get(b"meta", name).map_err(file::failed_in(view.path()))?.unwrap_or_default();
+        let stored = view.get(b"meta", name).map_err(file::db_error_at(view.path()))?.unwrap_or_default();
         if let Some(main) = stored.get(..8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes) {
             newest = newest.max(main);
         }

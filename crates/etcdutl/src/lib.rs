@@ -27,7 +27,7 @@ mod pages;
 pub mod prompt;
 mod recover;
 mod restore;
-mod standing;
+mod member_state;
 mod status;
 pub mod table;
 pub mod terminal;
@@ -40,8 +40,8 @@ pub use status::run as snapshot_status;
 #[doc(hidden)]
 pub mod decoders {
     pub use crate::cluster::{initial_cluster, url_list};
-    pub use crate::migrate::needed_by_entry;
-    pub use crate::standing::member_of;
+    pub use crate::migrate::min_version_for_entry;
+    pub use crate::member_state::parse_member;
 }
 
 use cobra::{Call, Command, Exit, Flag, Kind, Parsed, Program, completion, help_command, print_line};
@@ -49,7 +49,7 @@ use cobra::{Call, Command, Exit, Flag, Kind, Parsed, Program, completion, help_c
 const GLOBALS: &[Flag] = &[
     Flag::new("write-out", Kind::Text, "simple", "set the output format (fields, json, protobuf, simple, table)")
         .short('w')
-        .offers(&["fields", "json", "protobuf", "simple", "table"]),
+        .completions(&["fields", "json", "protobuf", "simple", "table"]),
     Flag::new("timeout", Kind::Duration, "10s", "time to wait to obtain a file lock on db file, 0 to block indefinitely"),
 ];
 
@@ -57,9 +57,9 @@ const GLOBALS: &[Flag] = &[
 pub static PROGRAM: Program = Program {
     root: Command { usage: "etcdutl", persistent: GLOBALS, commands: COMMANDS, ..Command::EMPTY },
     groups: &[],
-    pointer: "",
-    repeats_errors: cobra::Repeats::Line,
-    former: &[("backup", "etcdctl snapshot save FILE, or a copy of the data directory of a stopped member")],
+    help_footer: "",
+    repeats_errors: cobra::RepeatError::Line,
+    removed: &[("backup", "etcdctl snapshot save FILE, or a copy of the data directory of a stopped member")],
 };
 
 const COMMANDS: &[Command] = &[
@@ -71,7 +71,7 @@ const COMMANDS: &[Command] = &[
         short: "Recovers a cluster from the most up-to-date surviving data directory",
         long: "Recovers a cluster from the most up-to-date surviving data directory.\n\nReads the remaining data directories of a cluster without modifying them, and reports which is the most up to date and what data would be lost. If a member's WAL is outside its data directory (etcd's --wal-dir), pass both as DATA-DIR=WAL-DIR.\n\nWith --data-dir, also creates the first member of a new cluster in that directory. The other flags configure that member.",
         flags: recover::FLAGS,
-        is_ours: true,
+        is_extension: true,
         run: Some(recover::run),
         ..Command::EMPTY
     },
@@ -106,7 +106,7 @@ const COMMANDS: &[Command] = &[
         usage: "hashkv <filename>",
         short: "Prints the KV history hash of a given file",
         flags: hashkv::FLAGS,
-        exactly: Some(1),
+        exact_args: Some(1),
         run: Some(hashkv::run),
         ..Command::EMPTY
     },
@@ -121,7 +121,7 @@ const COMMANDS: &[Command] = &[
     Command {
         usage: "completion [bash|zsh|fish|powershell]",
         short: "Generate completion script",
-        one_of: completion::SHELLS,
+        valid_args: completion::SHELLS,
         run: Some(completion::run),
         ..Command::EMPTY
     },
@@ -145,9 +145,9 @@ pub(crate) enum Format {
 
 impl Format {
     /// Parses the `--write-out` flag.
-    pub fn from_flags(given: &Parsed) -> Result<Format, Exit> {
-        cobra::advice::set_output_format(given.text("write-out"));
-        match given.text("write-out") {
+    pub fn from_flags(parsed: &Parsed) -> Result<Format, Exit> {
+        cobra::advice::set_output_format(parsed.text("write-out"));
+        match parsed.text("write-out") {
             "simple" => Ok(Format::Simple),
             "fields" => Ok(Format::Fields),
             "json" => Ok(Format::Json),

@@ -19,5 +19,5 @@ fn line(level: &str, caller: &str, message: &str, fields: &[(&str, String)]) {
     let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ");
     let fields: Vec<String> = fields.iter().map(|(name, value)| format!("\"{name}\": {value}")).collect();
     let fields = if fields.is_empty() { String::new() } else { format!("\t{{{}}}", fields.join(", ")) };
-    cobra::tell(format!("{now}\t{level}\t{caller}\t{message}{fields}"));
+    cobra::eprint_line(format!("{now}\t{level}\t{caller}\t{message}{fields}"));
 }

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_store_is_json_with_every_member() {
+    fn v2_json_contains_all_members() {
         let member = |id, url: &str| Member { id, name: "n".into(), peer_urls: vec![url.into()] };
         let text = v2_json(&[member(2, "http://b:1"), member(0x1f, "http://a:1")]);
         let store: serde_json::Value = serde_json::from_str(&text).unwrap();

@@ -33,25 +33,25 @@ const fn minor(major: u64, minor: u64) -> Version {
 
 /// Runs `migrate --data-dir DIR --target-version X.Y`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
-    let target = target(call.given.text("target-version")).map_err(Exit::arguments)?;
-    let dir = Path::new(call.given.text("data-dir"));
+    let target = parse_target(call.parsed.text("target-version")).map_err(Exit::arguments)?;
+    let dir = Path::new(call.parsed.text("data-dir"));
     let path = dir.join("member/snap/db");
     file::must_exist(&path)?;
     let db = file::open(&path, false, file::lock_timeout(call))?;
-    let present = present(&db.view())?;
-    if present == target {
-        let version = ("storage-version", log_string(&short(present)));
+    let current = detect_storage_version(&db.view())?;
+    if current == target {
+        let version = ("storage-version", log_string(&short(current)));
         log::info("etcdutl/migrate_command.go:138", "storage version up-to-date", &[version]);
         return Ok(());
     }
-    let needed = needed_by_log(&dir.join("member/wal")).map_err(|why| {
-        log::error("etcdutl/migrate_command.go:143", "Failed to finalize config", &[("error", log_string(&why))]);
-        Exit::error(why)
+    let needed = min_version_for_wal(&dir.join("member/wal")).map_err(|reason| {
+        log::error("etcdutl/migrate_command.go:143", "Failed to finalize config", &[("error", log_string(&reason))]);
+        Exit::error(reason)
     })?;
-    let outcome = match steps(present, target).and_then(|steps| readable(present, target, needed).map(|()| steps)) {
-        Ok(steps) => take(&db, &steps),
-        Err(why) if call.given.is_true("force") => force(&db, target, &why),
-        Err(why) => Err(Exit::error(why)),
+    let outcome = match steps(current, target).and_then(|steps| check_wal_compatible(current, target, needed).map(|()| steps)) {
+        Ok(steps) => apply_steps(&db, &steps),
+        Err(reason) if call.parsed.is_true("force") => force(&db, target, &reason),
+        Err(reason) => Err(Exit::error(reason)),
     };
     drop(db);
     outcome?;
@@ -59,11 +59,11 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 }
 
 /// Parses `--target-version`, with the error messages of Go etcd and go-semver.
-fn target(text: &str) -> Result<Version, String> {
+fn parse_target(text: &str) -> Result<Version, String> {
     if text.matches('.').count() != 1 {
         return Err(format!("wrong target version format, expected \"X.Y\", got {}", go::quote(text)));
     }
-    let failed = |why: String| format!("failed to parse target version: {why}");
+    let failed = |reason: String| format!("failed to parse target version: {reason}");
     // go-semver strips `+` and `-` suffixes before counting dots, which also strips the `.0` that etcd appends.
     let core = text.split(['+', '-']).next().unwrap_or_default();
     if core != text {
@@ -85,9 +85,9 @@ fn short(version: Version) -> String {
 }
 
 /// Returns the database's `storageVersion`, or 3.5 if it has a term but no version.
-fn present(view: &View) -> Result<Version, Exit> {
+fn detect_storage_version(view: &View) -> Result<Version, Exit> {
     let stored =
-        |name: &[u8]| view.get(META, name).map_err(file::failed_in(view.path())).map(Option::unwrap_or_default);
+        |name: &[u8]| view.get(META, name).map_err(file::db_error_at(view.path())).map(Option::unwrap_or_default);
     if let Some(version) = std::str::from_utf8(&stored(STORAGE_VERSION)?).ok().and_then(Version::parse) {
         return Ok(version);
     }
@@ -103,12 +103,12 @@ fn present(view: &View) -> Result<Version, Exit> {
 }
 
 /// Returns the oldest version that can read the WAL entries after the last raft snapshot, or `None` if any version can.
-fn needed_by_log(dir: &Path) -> Result<Option<Version>, String> {
+fn min_version_for_wal(dir: &Path) -> Result<Option<Version>, String> {
     let disk = RealDisk::shared();
     let snapshots = wal::valid_snapshots(&disk, dir).map_err(|e| format!("failed to get the lastest snapshot: {e}"))?;
     let newest = snapshots.last().cloned().unwrap_or_default();
     let log = Wal::read_only(&disk, dir, &newest).map_err(|e| format!("failed to read wal: {e}"))?;
-    let needed: Result<Vec<_>, String> = log.entries.iter().map(needed_by_entry).collect();
+    let needed: Result<Vec<_>, String> = log.entries.iter().map(min_version_for_entry).collect();
     Ok(needed?.into_iter().flatten().max())
 }
 
@@ -116,11 +116,11 @@ fn needed_by_log(dir: &Path) -> Result<Option<Version>, String> {
 ///
 /// # Errors
 /// Fails if the entry or its version cannot be decoded.
-pub fn needed_by_entry(entry: &Entry) -> Result<Option<Version>, String> {
+pub fn min_version_for_entry(entry: &Entry) -> Result<Option<Version>, String> {
     if entry.kind != EntryKind::Normal {
         return Ok(None);
     }
-    let failed = |why: &dyn std::fmt::Display| format!("failed to read wal: entry {}: {why}", entry.index);
+    let failed = |reason: &dyn std::fmt::Display| format!("failed to read wal: entry {}: {reason}", entry.index);
     let request = api::wire::decode_entry(&entry.data).map_err(|e| failed(&e))?;
     let Some(mark) = request.downgrade_version_test else { return Ok(None) };
     let version = Version::parse(&mark.ver).ok_or_else(|| failed(&format!("invalid version {:?}", mark.ver)))?;
@@ -128,15 +128,15 @@ pub fn needed_by_entry(entry: &Entry) -> Result<Option<Version>, String> {
 }
 
 /// Returns the sequence of versions to migrate through, ending with `target`.
-fn steps(present: Version, target: Version) -> Result<Vec<Version>, String> {
-    let failed = |why: &str| format!("cannot create migration plan: {why}");
-    if present.major != target.major {
+fn steps(current: Version, target: Version) -> Result<Vec<Version>, String> {
+    let failed = |reason: &str| format!("cannot create migration plan: {reason}");
+    if current.major != target.major {
         let versions =
-            [("storage-version", present), ("target-storage-version", target)].map(|(name, v)| (name, quoted(v)));
+            [("storage-version", current), ("target-storage-version", target)].map(|(name, v)| (name, quoted(v)));
         log::error("schema/migration.go:33", "Changing major storage version is not supported", &versions);
         return Err(failed("changing major storage version is not supported"));
     }
-    let (mut at, mut steps) = (minor(present.major, present.minor), Vec::new());
+    let (mut at, mut steps) = (minor(current.major, current.minor), Vec::new());
     while at != target {
         let up = at < target;
         // Each schema change is defined by the newer of the two versions.
@@ -150,8 +150,8 @@ fn steps(present: Version, target: Version) -> Result<Vec<Version>, String> {
     Ok(steps)
 }
 
-fn readable(present: Version, target: Version, needed: Option<Version>) -> Result<(), String> {
-    match needed.filter(|needed| target < present && target < *needed) {
+fn check_wal_compatible(current: Version, target: Version, needed: Option<Version>) -> Result<(), String> {
+    match needed.filter(|needed| target < current && target < *needed) {
         None => Ok(()),
         Some(needed) => Err(format!(
             "cannot downgrade storage, WAL contains newer entries, as the target version ({target}) is lower than the \
@@ -164,9 +164,9 @@ fn quoted(version: Version) -> String {
     log_string(&version.to_string())
 }
 
-fn take(db: &Db, steps: &[Version]) -> Result<(), Exit> {
+fn apply_steps(db: &Db, steps: &[Version]) -> Result<(), Exit> {
     if let Some(last) = steps.last() {
-        store(db, *last)?;
+        set_storage_version(db, *last)?;
     }
     for step in steps {
         let version = ("new-storage-version", quoted(*step));
@@ -175,10 +175,10 @@ fn take(db: &Db, steps: &[Version]) -> Result<(), Exit> {
     Ok(())
 }
 
-fn force(db: &Db, target: Version, why: &str) -> Result<(), Exit> {
-    let error = ("error", log_string(why));
+fn force(db: &Db, target: Version, reason: &str) -> Result<(), Exit> {
+    let error = ("error", log_string(reason));
     log::info("etcdutl/migrate_command.go:152", "normal migrate failed, trying with force", &[error]);
-    store(db, target)?;
+    set_storage_version(db, target)?;
     if target > OLDEST {
         let version = ("storage-version", log_string(&short(target)));
         log::warn("etcdutl/migrate_command.go:168", "forcefully set storage version", &[version]);
@@ -189,15 +189,15 @@ fn force(db: &Db, target: Version, why: &str) -> Result<(), Exit> {
 }
 
 /// Durably sets `storageVersion`, or deletes it for 3.5.
-fn store(db: &Db, version: Version) -> Result<(), Exit> {
-    let mut tx = db.begin().map_err(file::failed_in(db.path()))?;
+fn set_storage_version(db: &Db, version: Version) -> Result<(), Exit> {
+    let mut tx = db.begin().map_err(file::db_error_at(db.path()))?;
     if version > OLDEST {
         let text = version.to_string();
-        tx.put(META, STORAGE_VERSION.into(), text.into(), Fill::Half).map_err(file::failed_in(db.path()))?;
+        tx.put(META, STORAGE_VERSION.into(), text.into(), Fill::Half).map_err(file::db_error_at(db.path()))?;
     } else {
-        tx.delete(META, STORAGE_VERSION).map_err(file::failed_in(db.path()))?;
+        tx.delete(META, STORAGE_VERSION).map_err(file::db_error_at(db.path()))?;
     }
-    tx.commit().map_err(file::failed_in(db.path()))
+    tx.commit().map_err(file::db_error_at(db.path()))
 }
 
 #[cfg(test)]
@@ -207,9 +207,9 @@ mod tests {
     use prost::Message as _;
 
     #[test]
-    fn target_versions_are_read_as_go_reads_them() {
-        assert_eq!(target("3.6"), Ok(minor(3, 6)));
-        for (text, why) in [
+    fn target_version_parsing_matches_go() {
+        assert_eq!(parse_target("3.6"), Ok(minor(3, 6)));
+        for (text, reason) in [
             ("3", "wrong target version format, expected \"X.Y\", got \"3\""),
             ("3.6.0", "wrong target version format, expected \"X.Y\", got \"3.6.0\""),
             ("3.x", "failed to parse target version: strconv.ParseInt: parsing \"x\": invalid syntax"),
@@ -219,37 +219,37 @@ mod tests {
             ("-3.6", "failed to parse target version:  is not in dotted-tri format"),
             ("3.4", "target version \"3.4\" not supported. Minimal \"3.5\""),
         ] {
-            assert_eq!(target(text).as_ref().map_err(String::as_str), Err(why), "{text}");
+            assert_eq!(parse_target(text).as_ref().map_err(String::as_str), Err(reason), "{text}");
         }
     }
 
     #[test]
-    fn the_way_is_one_minor_at_a_time() {
+    fn migration_steps_one_minor_at_a_time() {
         assert_eq!(steps(minor(3, 5), minor(3, 7)), Ok(vec![minor(3, 6), minor(3, 7)]));
         assert_eq!(steps(minor(3, 7), minor(3, 5)), Ok(vec![minor(3, 6), minor(3, 5)]));
-        for (present, target, what) in [
+        for (current, target, unsupported) in [
             (minor(3, 7), minor(3, 8), "3.8.0"),
             (minor(3, 9), minor(3, 6), "3.9.0"),
             (minor(3, 4), minor(3, 5), "3.5.0"),
         ] {
-            let text = format!("cannot create migration plan: version \"{what}\" is not supported");
-            assert_eq!(steps(present, target), Err(text));
+            let text = format!("cannot create migration plan: version \"{unsupported}\" is not supported");
+            assert_eq!(steps(current, target), Err(text));
         }
     }
 
     #[test]
-    fn a_log_with_newer_requests_keeps_its_version() {
+    fn newer_wal_entries_block_downgrade() {
         let marked = |ver: &str| {
             let mark = DowngradeVersionTestRequest { ver: ver.into() };
             let request = InternalRaftRequest { downgrade_version_test: Some(mark), ..Default::default() };
-            needed_by_entry(&Entry { data: request.encode_to_vec().into(), ..Entry::default() })
+            min_version_for_entry(&Entry { data: request.encode_to_vec().into(), ..Entry::default() })
         };
-        assert_eq!(needed_by_entry(&Entry::default()), Ok(None));
+        assert_eq!(min_version_for_entry(&Entry::default()), Ok(None));
         assert_eq!(marked("3.0.0"), Ok(Some(minor(3, 6))));
         assert_eq!(marked("3.7.0"), Ok(Some(minor(3, 7))));
         assert!(marked("x").is_err());
-        assert_eq!(readable(minor(3, 7), minor(3, 6), Some(minor(3, 6))), Ok(()));
-        assert_eq!(readable(minor(3, 5), minor(3, 6), Some(minor(3, 7))), Ok(()), "upgrades are always allowed");
-        assert!(readable(minor(3, 7), minor(3, 6), Some(minor(3, 7))).is_err());
+        assert_eq!(check_wal_compatible(minor(3, 7), minor(3, 6), Some(minor(3, 6))), Ok(()));
+        assert_eq!(check_wal_compatible(minor(3, 5), minor(3, 6), Some(minor(3, 7))), Ok(()), "upgrades are always allowed");
+        assert!(check_wal_compatible(minor(3, 7), minor(3, 6), Some(minor(3, 7))).is_err());
     }
 }

@@ -18,12 +18,12 @@ const HIDDEN: [&str; 4] = ["-echo", "-isig", "eol", "^C"];
 /// # Errors
 /// Fails on an I/O error, or with exit code 255 if the user presses Ctrl-C.
 pub fn password(label: &str) -> Result<String, Exit> {
-    let failed = |e: io::Error| Exit::error(format!("failed during password entry: {}", go::os_text(&e)));
+    let failed = |e: io::Error| Exit::error(format!("failed during password entry: {}", go::format_os_error(&e)));
     // Disable echo before printing the prompt, because input may follow it immediately.
     let hidden = Modes::set(&HIDDEN).map_err(failed)?;
     let ends: &[u8] = if hidden.is_some() { &[b'\n', CTRL_C] } else { b"\n" };
     print(label)?;
-    let line = line_of(io::stdin().lock(), ends);
+    let line = read_line(io::stdin().lock(), ends);
     drop(hidden);
     print("\n")?;
     let line = line.map_err(failed)?;
@@ -52,14 +52,14 @@ pub fn new_password(user: &str) -> Result<String, Exit> {
 ///
 /// # Errors
 /// Fails if standard input cannot be read.
-pub fn word() -> Result<String, Exit> {
-    let line = line_of(io::stdin().lock(), b"\n");
-    let line = line.map_err(|e| Exit::error(format!("failed to read a password: {}", go::os_text(&e))))?;
+pub fn read_word() -> Result<String, Exit> {
+    let line = read_line(io::stdin().lock(), b"\n");
+    let line = line.map_err(|e| Exit::error(format!("failed to read a password: {}", go::format_os_error(&e))))?;
     Ok(line.split_whitespace().next().unwrap_or_default().to_owned())
 }
 
 /// Reads up to and including the first byte that is in `ends`, and leaves the remaining input unread.
-fn line_of(input: impl BufRead, ends: &[u8]) -> io::Result<String> {
+fn read_line(input: impl BufRead, ends: &[u8]) -> io::Result<String> {
     let mut line = Vec::new();
     for byte in input.bytes().take(BYTES_MAX) {
         let byte = byte?;
@@ -73,13 +73,13 @@ fn line_of(input: impl BufRead, ends: &[u8]) -> io::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{CTRL_C, line_of};
+    use super::{CTRL_C, read_line};
 
     #[test]
-    fn a_password_ends_with_its_line() {
-        assert_eq!(line_of(&b"secret\nmore\n"[..], b"\n").unwrap(), "secret\n");
-        assert_eq!(line_of(&b"secret"[..], b"\n").unwrap(), "secret");
-        assert_eq!(line_of(&b""[..], b"\n").unwrap(), "");
-        assert_eq!(line_of(&b"sec\x03ret\n"[..], &[b'\n', CTRL_C]).unwrap(), "sec\x03");
+    fn reading_stops_at_line_terminator() {
+        assert_eq!(read_line(&b"secret\nmore\n"[..], b"\n").unwrap(), "secret\n");
+        assert_eq!(read_line(&b"secret"[..], b"\n").unwrap(), "secret");
+        assert_eq!(read_line(&b""[..], b"\n").unwrap(), "");
+        assert_eq!(read_line(&b"sec\x03ret\n"[..], &[b'\n', CTRL_C]).unwrap(), "sec\x03");
     }
 }

@@ -15,7 +15,7 @@ use api::pb::etcdserverpb::Metadata;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata};
 use bolt::Fill;
 use bytes::Bytes;
-use cobra::{Call, Exit, Flag, Kind, tell};
+use cobra::{Call, Exit, Flag, Kind, eprint_line};
 use disk::RealDisk;
 use go::log_string;
 use prost::Message as _;
@@ -44,7 +44,7 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 /// The parameters of a restore: the new cluster, and the paths of the member's files.
-pub struct Plan {
+pub struct RestorePlan {
     source: PathBuf,
     pub data_dir: PathBuf,
     wal_dir: PathBuf,
@@ -60,70 +60,70 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("snapshot restore requires exactly one argument"));
     }
-    let plan = Plan::new(call, Path::new(&call.arg(0)))?;
-    plan.vacant()?;
+    let plan = RestorePlan::new(call, Path::new(&call.arg(0)))?;
+    plan.ensure_target_empty()?;
     plan.log("snapshot/v3_snapshot.go:306", "restoring snapshot");
-    let (mut source, size) = verified(&plan)?;
+    let (mut source, size) = open_verified(&plan)?;
     plan.copy(&mut source, size)?;
-    plan.found()?;
+    plan.bootstrap()?;
     plan.log("snapshot/v3_snapshot.go:334", "restored snapshot");
     Ok(())
 }
 
 /// Warns that revisions may go backward. This is the only notice, because such a cluster looks healthy while its clients miss changes.
 fn warn_of_old_revisions(newest: i64) {
-    tell(format!(
+    eprint_line(format!(
         "WARNING: the restored cluster resumes at revision {newest}. Clients that saw later revisions (watches, caches, Kubernetes) will miss changes without an error.\nWARNING: to force them to resync, restore all members with --bump-revision 1000000000 --mark-compacted."
     ));
 }
 
 /// Builds a restore plan from the values of [`FLAGS`].
-fn plan(call: &Call, source: &Path) -> Result<Plan, Exit> {
-    let given = &call.given;
-    let (bump, marks) = (given.uint("bump-revision"), given.is_true("mark-compacted"));
-    if (bump > 0) != marks {
+fn plan_from_flags(call: &Call, source: &Path) -> Result<RestorePlan, Exit> {
+    let flags = &call.parsed;
+    let (bump, mark_compacted) = (flags.uint("bump-revision"), flags.is_true("mark-compacted"));
+    if (bump > 0) != mark_compacted {
         return Err(Exit::arguments("--mark-compacted and --bump-revision must be used together"));
     }
-    let name = given.text("name").to_owned();
-    let data_dir = match given.text("data-dir") {
+    let name = flags.text("name").to_owned();
+    let data_dir = match flags.text("data-dir") {
         "" => PathBuf::from(format!("{name}.etcd")),
         dir => PathBuf::from(dir),
     };
-    let wal_dir = match given.text("wal-dir") {
+    let wal_dir = match flags.text("wal-dir") {
         "" => data_dir.join("member/wal"),
         dir => PathBuf::from(dir),
     };
-    let advertised = cluster::url_list(given.text("initial-advertise-peer-urls")).map_err(Exit::error)?;
-    let urls = cluster::initial_cluster(given.text("initial-cluster")).map_err(Exit::error)?;
+    let advertised = cluster::url_list(flags.text("initial-advertise-peer-urls")).map_err(Exit::error)?;
+    let urls = cluster::initial_cluster(flags.text("initial-cluster")).map_err(Exit::error)?;
     cluster::verify(&name, &urls, &advertised).map_err(Exit::error)?;
-    let cluster = Cluster::new(&urls, given.text("initial-cluster-token")).map_err(Exit::error)?;
-    Ok(Plan {
+    let cluster = Cluster::new(&urls, flags.text("initial-cluster-token")).map_err(Exit::error)?;
+    Ok(RestorePlan {
         source: source.to_path_buf(),
         data_dir,
         wal_dir,
         name,
         cluster,
-        skip_hash_check: given.is_true("skip-hash-check"),
+        skip_hash_check: flags.is_true("skip-hash-check"),
         bump,
-        map_bytes: given.uint("initial-memory-map-size"),
+        map_bytes: flags.uint("initial-memory-map-size"),
     })
 }
 
-impl Plan {
+impl RestorePlan {
     /// Builds a plan to restore the database at `source`, from the values of [`FLAGS`].
     ///
     /// # Errors
     /// Fails if the flags are invalid, with Go etcd's message where it has one.
-    pub fn new(call: &Call, source: &Path) -> Result<Plan, Exit> {
-        plan(call, source)
+    pub fn new(call: &Call, source: &Path) -> Result<RestorePlan, Exit> {
+        plan_from_flags(call, source)
     }
 
     /// Checks that the restore will not overwrite existing data.
     ///
     /// # Errors
     /// Fails if the data directory is not empty or the WAL directory exists.
-    pub fn vacant(&self) -> Result<(), Exit> {
-        vacant(self)
+    pub fn ensure_target_empty(&self) -> Result<(), Exit> {
+        ensure_target_empty(self)
     }
 
     fn snap_dir(&self) -> PathBuf {
@@ -131,7 +131,7 @@ impl Plan {
     }
 
     /// Returns the path of the new member's database.
-    pub fn database(&self) -> PathBuf {
+    pub fn db_path(&self) -> PathBuf {
         self.snap_dir().join("db")
     }
 
@@ -140,18 +140,18 @@ impl Plan {
     /// # Errors
     /// Fails on an I/O error.
     pub fn copy(&self, source: &mut File, size: u64) -> Result<(), Exit> {
-        let text = |e: std::io::Error| Exit::error(format!("{}: {}", self.data_dir.display(), go::os_text(&e)));
+        let text = |e: std::io::Error| Exit::error(format!("{}: {}", self.data_dir.display(), go::format_os_error(&e)));
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(self.snap_dir()).map_err(text)?;
-        copy(source, size, &self.database()).map_err(text)
+        copy(source, size, &self.db_path()).map_err(text)
     }
 
     /// Writes the new membership to the copied database and creates the WAL. Warns if the revision is not bumped.
     ///
     /// # Errors
     /// Fails if the database is invalid or on an I/O error.
-    pub fn found(&self) -> Result<(), Exit> {
-        let newest = change_database(self, &self.database())?;
-        write_log(self, &self.snap_dir())?;
+    pub fn bootstrap(&self) -> Result<(), Exit> {
+        let newest = rewrite_database(self, &self.db_path())?;
+        write_wal(self, &self.snap_dir())?;
         crate::verify::directory(&self.data_dir, Some(&self.wal_dir))?;
         if self.bump == 0 {
             warn_of_old_revisions(newest);
@@ -176,7 +176,7 @@ impl Plan {
 }
 
 /// Fails if the data directory is not empty or the WAL directory exists.
-fn vacant(plan: &Plan) -> Result<(), Exit> {
+fn ensure_target_empty(plan: &RestorePlan) -> Result<(), Exit> {
     let taken = match std::fs::read_dir(&plan.data_dir) {
         Ok(mut entries) => entries.next().is_some(),
         Err(e) => e.kind() != std::io::ErrorKind::NotFound,
@@ -192,19 +192,19 @@ fn vacant(plan: &Plan) -> Result<(), Exit> {
 }
 
 /// Opens the snapshot file and verifies its checksum. Returns the rewound file and the database size without the checksum.
-fn verified(plan: &Plan) -> Result<(File, u64), Exit> {
-    let shown = plan.source.display();
-    let text = |what: &str, e: &std::io::Error| Exit::error(format!("{what} {shown}: {}", go::os_text(e)));
+fn open_verified(plan: &RestorePlan) -> Result<(File, u64), Exit> {
+    let path = plan.source.display();
+    let text = |operation: &str, e: &std::io::Error| Exit::error(format!("{operation} {path}: {}", go::format_os_error(e)));
     let mut source = File::open(&plan.source).map_err(|e| text("open", &e))?;
     let size = source.metadata().map_err(|e| text("stat", &e))?.len();
     if size < checksum::BYTES {
-        return Err(Exit::error(format!("seek {shown}: invalid argument")));
+        return Err(Exit::error(format!("seek {path}: invalid argument")));
     }
-    let has_sum = checksum::is_present(size);
-    if !has_sum && !plan.skip_hash_check {
+    let has_checksum = checksum::is_present(size);
+    if !has_checksum && !plan.skip_hash_check {
         return Err(Exit::error("snapshot missing hash but --skip-hash-check=false"));
     }
-    let size = if has_sum { size - checksum::BYTES } else { size };
+    let size = if has_checksum { size - checksum::BYTES } else { size };
     if !plan.skip_hash_check
         && let Checksum::Mismatch(error) = checksum::verify(&source).map_err(|e| text("read", &e))?
     {
@@ -214,7 +214,7 @@ fn verified(plan: &Plan) -> Result<(File, u64), Exit> {
     Ok((source, size))
 }
 
-fn each_piece(source: &mut File, size: u64, mut each: impl FnMut(&[u8]) -> std::io::Result<()>) -> std::io::Result<()> {
+fn for_each_chunk(source: &mut File, size: u64, mut each: impl FnMut(&[u8]) -> std::io::Result<()>) -> std::io::Result<()> {
     let mut buffer = vec![0; COPY_BYTES];
     let mut left = size;
     while left > 0 {
@@ -228,30 +228,30 @@ fn each_piece(source: &mut File, size: u64, mut each: impl FnMut(&[u8]) -> std::
 
 fn copy(source: &mut File, size: u64, target: &Path) -> std::io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(target)?;
-    each_piece(source, size, |piece| file.write_all(piece))?;
+    for_each_chunk(source, size, |chunk| file.write_all(chunk))?;
     file.sync_all()
 }
 
 /// Replaces the members, resets the index and term, and bumps the revision, all in one transaction. Returns the revision before the bump.
-fn change_database(plan: &Plan, path: &Path) -> Result<i64, Exit> {
+fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
     let db = file::open(path, false, Duration::ZERO)?;
     let newest = status::records(&db.view())?.try_fold(0, |_, record| record.map(|r| r.main))?;
-    let mut tx = db.begin().map_err(file::failed_in(path))?;
+    let mut tx = db.begin().map_err(file::db_error_at(path))?;
     log::info("schema/membership.go:125", "Trimming membership information from the backend...", &[]);
     for bucket in ["members", "members_removed"] {
-        tx.delete_bucket(bucket.as_bytes()).map_err(file::failed_in(path))?;
-        tx.create_bucket(bucket.as_bytes()).map_err(file::failed_in(path))?;
+        tx.delete_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
+        tx.create_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
     }
     for bucket in ["key", "meta"] {
-        tx.create_bucket(bucket.as_bytes()).map_err(file::failed_in(path))?;
+        tx.create_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
     }
     let mut put = |bucket: &str, key: Bytes, value: Bytes| {
-        tx.put(bucket.as_bytes(), key, value, Fill::Half).map_err(file::failed_in(path))
+        tx.put(bucket.as_bytes(), key, value, Fill::Half).map_err(file::db_error_at(path))
     };
     if plan.bump > 0 {
-        let raised = raise(newest, plan.bump)?;
-        put("key", revision_bytes(raised), Bytes::new())?;
-        put("meta", Bytes::from_static(b"scheduledCompactRev"), revision_bytes(raised))?;
+        let bumped = bump_revision(newest, plan.bump)?;
+        put("key", revision_bytes(bumped), Bytes::new())?;
+        put("meta", Bytes::from_static(b"scheduledCompactRev"), revision_bytes(bumped))?;
     }
     for member in &plan.cluster.members {
         put("members", format!("{:x}", member.id).into(), member.json().into())?;
@@ -271,13 +271,13 @@ fn change_database(plan: &Plan, path: &Path) -> Result<i64, Exit> {
     let count = plan.cluster.members.len() as u64;
     put("meta", Bytes::from_static(b"consistent_index"), Bytes::copy_from_slice(&count.to_be_bytes()))?;
     put("meta", Bytes::from_static(b"term"), Bytes::copy_from_slice(&1u64.to_be_bytes()))?;
-    tx.commit().map_err(file::failed_in(path))?;
+    tx.commit().map_err(file::db_error_at(path))?;
     Ok(newest)
 }
 
-fn raise(newest: i64, bump: u64) -> Result<i64, Exit> {
-    let raised = i64::try_from(bump).ok().and_then(|bump| newest.checked_add(bump));
-    let raised = raised.filter(|raised| *raised <= store::REVISION_MAX).ok_or_else(|| {
+fn bump_revision(newest: i64, bump: u64) -> Result<i64, Exit> {
+    let bumped = i64::try_from(bump).ok().and_then(|bump| newest.checked_add(bump));
+    let bumped = bumped.filter(|bumped| *bumped <= store::REVISION_MAX).ok_or_else(|| {
         Exit::error(format!(
             "--bump-revision={bump} raises revision {newest} beyond the largest supported revision ({})",
             store::REVISION_MAX
@@ -289,11 +289,11 @@ fn raise(newest: i64, bump: u64) -> Result<i64, Exit> {
         &[
             ("latest-revision", newest.to_string()),
             ("bump-amount", bump.to_string()),
-            ("new-latest-revision", raised.to_string()),
+            ("new-latest-revision", bumped.to_string()),
         ],
     );
-    log::info("snapshot/v3_snapshot.go:414", "marking revision compacted", &[("revision", raised.to_string())]);
-    Ok(raised)
+    log::info("snapshot/v3_snapshot.go:414", "marking revision compacted", &[("revision", bumped.to_string())]);
+    Ok(bumped)
 }
 
 fn revision_bytes(main: i64) -> Bytes {
@@ -304,7 +304,7 @@ fn revision_bytes(main: i64) -> Bytes {
 }
 
 /// Writes the WAL and `.snap` file of a new cluster, whose only entries add its members.
-fn write_log(plan: &Plan, snap_dir: &Path) -> Result<(), Exit> {
+fn write_wal(plan: &RestorePlan, snap_dir: &Path) -> Result<(), Exit> {
     let failed = |e: wal::WalError| Exit::error(e);
     let members = &plan.cluster.members;
     let own =
@@ -313,7 +313,7 @@ fn write_log(plan: &Plan, snap_dir: &Path) -> Result<(), Exit> {
     let disk = RealDisk::shared();
     let mut log = Wal::create(disk.clone(), &plan.wal_dir, metadata.encode_to_vec().into(), WalOptions::default())
         .map_err(failed)?;
-    let entries: Vec<Entry> = (1..).zip(members).map(|(index, member)| joining(index, member)).collect();
+    let entries: Vec<Entry> = (1..).zip(members).map(|(index, member)| add_member_entry(index, member)).collect();
     let (commit, term) = (members.len() as u64, 1);
     let vote = members.first().map_or(0, |member| member.id);
     log.append(&HardState { term, vote, commit }, &entries).map_err(failed)?;
@@ -328,7 +328,7 @@ fn write_log(plan: &Plan, snap_dir: &Path) -> Result<(), Exit> {
     log.close().map_err(failed)
 }
 
-fn joining(index: u64, member: &cluster::Member) -> Entry {
+fn add_member_entry(index: u64, member: &cluster::Member) -> Entry {
     let change = ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: member.id, context: member.json().into() };
     Entry { term: 1, index, kind: EntryKind::ConfChange, data: change.encode().into() }
 }

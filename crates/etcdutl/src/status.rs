@@ -1,7 +1,7 @@
 //! The `snapshot status` command, which verifies a database file and prints its hash, revision, key count and size.
 
 use crate::checksum::{self, Checksum};
-use crate::pages::{self, Raw};
+use crate::pages::{self, RawDb};
 use crate::{bbolt, file};
 use cobra::{Call, Exit};
 
@@ -39,9 +39,9 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     }
     let path = call.arg(0);
     file::must_exist(Path::new(&path))?;
-    let format = crate::Format::from_flags(&call.given)?;
+    let format = crate::Format::from_flags(&call.parsed)?;
     let db = file::open(Path::new(&path), true, file::lock_timeout(call))?;
-    sound(Path::new(&path))?;
+    check_integrity(Path::new(&path))?;
     let status = read(&db)?;
     verify_checksum(Path::new(&path))?;
     crate::print(
@@ -50,7 +50,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
             ("hash", format!("{:x}", status.hash), status.hash.to_string()),
             ("revision", status.revision.to_string(), status.revision.to_string()),
             ("total keys", status.total_key.to_string(), status.total_key.to_string()),
-            ("total size", go::bytes_text(status.total_size), status.total_size.to_string()),
+            ("total size", go::format_bytes(status.total_size), status.total_size.to_string()),
             ("version", status.version.clone(), status.version.clone()),
         ],
         &["Hash", "Revision", "Keys", "Size", "Version"],
@@ -62,30 +62,30 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 ///
 /// A file without a checksum is accepted, because the command is also used on `member/snap/db`.
 fn verify_checksum(path: &Path) -> Result<(), Exit> {
-    let shown = path.display();
+    let name = path.display();
     let problem = match checksum::verify_path(path)? {
         Checksum::Valid => return Ok(()),
         Checksum::Absent => {
             cobra::advice::hint(format!(
-                "{shown} has no checksum, so only its structure was verified; `snapshot restore` needs --skip-hash-check"
+                "{name} has no checksum, so only its structure was verified; `snapshot restore` needs --skip-hash-check"
             ));
             return Ok(());
         }
         Checksum::BadLength => "the checksum is missing: the file was truncated or appended to".to_owned(),
         Checksum::Mismatch(error) => error,
     };
-    Err(Exit::error(format!("snapshot file integrity check failed. {shown} is damaged, use another backup: {problem}")))
+    Err(Exit::error(format!("snapshot file integrity check failed. {name} is damaged, use another backup: {problem}")))
 }
 
 /// Runs bbolt's consistency check and reports all errors together.
-fn sound(path: &Path) -> Result<(), Exit> {
-    let raw = Raw::locked(path, Duration::ZERO)?;
-    let faults = pages::check(&raw, None, bbolt::hex).map_err(Exit::error)?;
-    if faults.is_empty() {
+fn check_integrity(path: &Path) -> Result<(), Exit> {
+    let raw = RawDb::open_locked(path, Duration::ZERO)?;
+    let errors = pages::check(&raw, None, bbolt::hex).map_err(Exit::error)?;
+    if errors.is_empty() {
         return Ok(());
     }
-    let (count, faults) = (faults.len(), faults.join("\n"));
-    Err(Exit::error(format!("snapshot file integrity check failed. {count} errors found.\n{faults}")))
+    let (count, errors) = (errors.len(), errors.join("\n"));
+    Err(Exit::error(format!("snapshot file integrity check failed. {count} errors found.\n{errors}")))
 }
 
 /// Computes the status of a database.
@@ -96,16 +96,16 @@ pub fn read(db: &Db) -> Result<Status, Exit> {
     db.check().map_err(|e| Exit::error(format!("snapshot file integrity check failed. 1 errors found.\n{e}")))?;
     let view = db.view();
     let mut hash = 0;
-    for name in view.buckets().map_err(file::failed_in(view.path()))? {
+    for name in view.buckets().map_err(file::db_error_at(view.path()))? {
         hash = crc32c::crc32c_append(hash, &name);
-        for pair in view.range(&name, Bound::Unbounded, Bound::Unbounded).map_err(file::failed_in(view.path()))? {
-            let (key, value) = pair.map_err(file::failed_in(view.path()))?;
+        for pair in view.range(&name, Bound::Unbounded, Bound::Unbounded).map_err(file::db_error_at(view.path()))? {
+            let (key, value) = pair.map_err(file::db_error_at(view.path()))?;
             hash = crc32c::crc32c_append(hash, &key);
             hash = crc32c::crc32c_append(hash, &value);
         }
     }
     let (revision, total_key) = keys(&view)?;
-    let version = view.get(b"meta", b"storageVersion").map_err(file::failed_in(view.path()))?.unwrap_or_default();
+    let version = view.get(b"meta", b"storageVersion").map_err(file::db_error_at(view.path()))?.unwrap_or_default();
     let version = String::from_utf8_lossy(&version).into_owned();
     Ok(Status { hash, revision, total_key, total_size: view.size(), version })
 }
@@ -143,8 +143,8 @@ pub struct Record {
 /// # Errors
 /// Fails if a page cannot be read. Each item fails if its record is invalid.
 pub fn records(view: &View) -> Result<impl Iterator<Item = Result<Record, Exit>>, Exit> {
-    let range = view.range(KEY_BUCKET, Bound::Unbounded, Bound::Unbounded).map_err(file::failed_in(view.path()))?;
-    Ok(range.map(|pair| record(pair.map_err(file::failed_in(view.path()))?)))
+    let range = view.range(KEY_BUCKET, Bound::Unbounded, Bound::Unbounded).map_err(file::db_error_at(view.path()))?;
+    Ok(range.map(|pair| record(pair.map_err(file::db_error_at(view.path()))?)))
 }
 
 /// Decodes a record. The key is `main u64 BE | '_' | sub u64 BE`, followed by `t` for a tombstone. The value is a `KeyValue`.

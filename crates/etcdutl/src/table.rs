@@ -30,7 +30,7 @@ pub fn draw(headers: &[&str], rows: &[Vec<String>]) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn headers_are_centred_and_cells_stand_right() {
+    fn headers_are_centered_and_cells_right_aligned() {
         let table = super::draw(&["id", "peer_addrs"], &[vec!["123456789".into(), "x".into()]]);
         assert_eq!(
             table,
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn without_rows_there_is_no_line_below_the_headers() {
+    fn empty_table_has_no_header_separator() {
         assert_eq!(super::draw(&["id"], &[]), "┌────┐\n│ ID │\n└────┘\n");
     }
 }

@@ -32,10 +32,10 @@ impl Drop for Modes {
 }
 
 fn stty(arguments: &[&str]) -> io::Result<String> {
-    let done = Command::new("stty").args(arguments).stdin(Stdio::inherit()).output()?;
+    let output = Command::new("stty").args(arguments).stdin(Stdio::inherit()).output()?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    match done.status.success() {
-        true => Ok(text(&done.stdout)),
-        false => Err(io::Error::other(text(&done.stderr).trim().to_owned())),
+    match output.status.success() {
+        true => Ok(text(&output.stdout)),
+        false => Err(io::Error::other(text(&output.stderr).trim().to_owned())),
     }
 }

@@ -7,8 +7,8 @@ use server::member::Verify;
 use std::path::Path;
 
 /// Returns the verifications that `ETCD_VERIFY` enables.
-fn asked() -> Verify {
-    std::env::var(Verify::VARIABLE).ok().and_then(|value| Verify::parse(&value)).unwrap_or_default()
+fn from_env() -> Verify {
+    std::env::var(Verify::ENV_VAR).ok().and_then(|value| Verify::parse(&value)).unwrap_or_default()
 }
 
 /// Verifies a data directory if `ETCD_VERIFY` enables it. The database must not be open.
@@ -17,5 +17,5 @@ fn asked() -> Verify {
 /// Returns the first problem found.
 pub fn directory(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Exit> {
     let layout = Layout::new(data_dir, wal_dir);
-    asked().directory(&RealDisk::shared(), &layout, store::Options::default()).map_err(Exit::error)
+    from_env().directory(&RealDisk::shared(), &layout, store::Options::default()).map_err(Exit::error)
 }

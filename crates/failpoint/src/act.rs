@@ -19,19 +19,19 @@ pub fn perform(registry: &Registry, point: &Point, action: Action) -> Option<Val
         Verb::Return => return Some(action.value),
         Verb::Sleep => sleep(point, &action.value),
         Verb::Panic => panic(registry, point, &action.value),
-        Verb::Print => say(format_args!("failpoint print: {}", point.name)),
+        Verb::Print => print_line(format_args!("failpoint print: {}", point.name)),
         Verb::Break => debug(),
     }
     None
 }
 
 /// Prints a line to stdout, as gofail does, ignoring write errors.
-pub fn say(line: std::fmt::Arguments<'_>) {
+pub fn print_line(line: std::fmt::Arguments<'_>) {
     let _closed = writeln!(std::io::stdout(), "{line}");
 }
 
 /// Reports that a `return` value has a different type than the failpoint expects.
-pub fn say_bad_type(name: &str, value: &Value, expected: Kind) {
+pub fn report_bad_type(name: &str, value: &Value, expected: Kind) {
     let found = match value {
         Value::Unit => "struct {}",
         Value::Text(_) => "string",
@@ -42,7 +42,7 @@ pub fn say_bad_type(name: &str, value: &Value, expected: Kind) {
         Kind::Unit => "struct{}",
         Kind::Text => "string",
     };
-    say(format_args!("failpoint: {name:?} got value {value} of type {found:?} but expected type {expected:?}"));
+    print_line(format_args!("failpoint: {name:?} got value {value} of type {found:?} but expected type {expected:?}"));
 }
 
 fn sleep(point: &Point, value: &Value) {
@@ -51,12 +51,12 @@ fn sleep(point: &Point, value: &Value) {
         Value::Text(text) => {
             let time = duration::parse(text);
             if time.is_none() {
-                say(format_args!("failpoint: could not parse sleep({text}) on {}", point.name));
+                print_line(format_args!("failpoint: could not parse sleep({text}) on {}", point.name));
             }
             time
         }
         Value::Unit | Value::Bool(_) => {
-            say(format_args!("failpoint: ignoring sleep({value}) on {}", point.name));
+            print_line(format_args!("failpoint: ignoring sleep({value}) on {}", point.name));
             None
         }
     };
@@ -67,7 +67,7 @@ fn sleep(point: &Point, value: &Value) {
 
 /// Exits like a Go panic, with a message on stderr and exit code 2. A Rust panic would unwind only one thread and leave the others serving. As in a crash, no files are flushed.
 fn panic(registry: &Registry, point: &Point, value: &Value) -> ! {
-    let _answered = registry.quiet();
+    let _guard = registry.block_panics();
     let line = match value {
         Value::Unit => format!("{}/{}", point.package, point.name),
         value => value.to_string(),
@@ -86,6 +86,6 @@ fn debug() {
             // Reap gdb when it exits, so that it does not remain a zombie.
             drop(std::thread::Builder::new().name("gdb".into()).spawn(move || gdb.wait()));
         }
-        Err(e) => say(format_args!("failpoint: cannot start gdb: {e}")),
+        Err(e) => print_line(format_args!("failpoint: cannot start gdb: {e}")),
     }
 }

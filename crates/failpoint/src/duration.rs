@@ -23,8 +23,8 @@ pub fn parse(text: &str) -> Option<Duration> {
         rest = &rest[unit..];
     }
     // A Go duration must fit in an `i64` of nanoseconds.
-    let inside = nanos < i64::MAX as f64;
-    inside.then(|| if negative { Duration::ZERO } else { Duration::from_nanos(nanos as u64) })
+    let in_range = nanos < i64::MAX as f64;
+    in_range.then(|| if negative { Duration::ZERO } else { Duration::from_nanos(nanos as u64) })
 }
 
 fn amount(text: &str) -> Option<f64> {
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_as_go_reads_them() {
+    fn parsing_matches_go() {
         for (text, millis) in [
             ("0", 0),
             ("-0", 0),

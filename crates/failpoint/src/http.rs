@@ -8,7 +8,7 @@
 //!
 //! Errors use gofail's status codes and messages. A response is written to the socket before any failpoint may terminate the process (see [`Registry::block_panics`]). The request has been fully read by then, so closing the socket does not discard the response.
 
-use crate::registry::{Refusal, Registry, split_settings};
+use crate::registry::{RegistryError, Registry, split_settings};
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of 4 KiB reads used to drain a rejected request.
 const DRAINS_MAX: usize = 64;
 /// Time limit for a request, so that an idle client cannot block the single-threaded server.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed `accept`, to avoid spinning when out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -29,25 +29,25 @@ pub fn serve(listener: &TcpListener, registry: &Registry) {
     for connection in listener.incoming() {
         match connection {
             // An error affects only this connection, so ignore it.
-            Ok(stream) => drop(converse(&stream, registry)),
+            Ok(stream) => drop(serve_connection(&stream, registry)),
             Err(_) => std::thread::sleep(ACCEPT_PAUSE),
         }
     }
 }
 
-fn converse(stream: &TcpStream, registry: &Registry) -> io::Result<()> {
-    stream.set_write_timeout(Some(PATIENCE))?;
-    let mut reader = Reader { stream, until: Instant::now() + PATIENCE, bytes: Vec::new() };
-    let asked = match read_request(&mut reader) {
-        Ok(asked) => asked,
-        Err(Unreadable::Io(e)) => return Err(e),
-        Err(Unreadable::Refused(response)) => {
+fn serve_connection(stream: &TcpStream, registry: &Registry) -> io::Result<()> {
+    stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
+    let mut reader = Reader { stream, deadline: Instant::now() + REQUEST_TIMEOUT, bytes: Vec::new() };
+    let request = match read_request(&mut reader) {
+        Ok(request) => request,
+        Err(RequestError::Io(e)) => return Err(e),
+        Err(RequestError::Rejected(response)) => {
             send(stream, &response)?;
             return reader.drain();
         }
     };
-    let _until_sent = registry.quiet();
-    send(stream, &answer(registry, &asked))
+    let _until_sent = registry.block_panics();
+    send(stream, &handle(registry, &request))
 }
 
 fn send(mut stream: &TcpStream, response: &Response) -> io::Result<()> {
@@ -102,12 +102,12 @@ impl Response {
     }
 }
 
-fn answer(registry: &Registry, asked: &Request) -> Response {
-    let Some(key) = asked.target.strip_prefix('/') else {
+fn handle(registry: &Registry, request: &Request) -> Response {
+    let Some(key) = request.target.strip_prefix('/') else {
         return Response::error(400, "malformed request URI");
     };
-    match asked.method.as_str() {
-        "PUT" => put(registry, key, &asked.body),
+    match request.method.as_str() {
+        "PUT" => put(registry, key, &request.body),
         "GET" => get(registry, key),
         "DELETE" => match registry.disable(key) {
             Ok(()) => Response { code: 204, body: String::new() },
@@ -136,12 +136,12 @@ fn get(registry: &Registry, key: &str) -> Response {
     if key.is_empty() {
         return Response::ok(registry.listing());
     }
-    let refused = |code, e| Response::error(code, format_args!("failed to GET: {e}"));
+    let error = |code, e| Response::error(code, format_args!("failed to GET: {e}"));
     if let Some(name) = key.strip_suffix("/count") {
         return match registry.status(name) {
             Ok((_, count)) => Response::ok(count.to_string()),
-            Err(e @ Refusal::Unknown) => refused(404, e),
-            Err(e) => refused(500, e),
+            Err(e @ RegistryError::Unknown) => error(404, e),
+            Err(e) => error(500, e),
         };
     }
     match registry.status(key) {
@@ -153,23 +153,23 @@ fn get(registry: &Registry, key: &str) -> Response {
 
 /// An error from reading an HTTP request.
 #[derive(Debug)]
-enum Unreadable {
+enum RequestError {
     Io(io::Error),
-    Refused(Response),
+    Rejected(Response),
 }
 
-impl From<io::Error> for Unreadable {
+impl From<io::Error> for RequestError {
     fn from(e: io::Error) -> Self {
-        Unreadable::Io(e)
+        RequestError::Io(e)
     }
 }
 
-fn bad_request() -> Unreadable {
-    Unreadable::Refused(Response { code: 400, body: "400 Bad Request".into() })
+fn bad_request() -> RequestError {
+    RequestError::Rejected(Response { code: 400, body: "400 Bad Request".into() })
 }
 
-fn too_large(code: u16) -> Unreadable {
-    Unreadable::Refused(Response::error(code, "too large"))
+fn too_large(code: u16) -> RequestError {
+    RequestError::Rejected(Response::error(code, "too large"))
 }
 
 #[derive(Clone, Copy)]
@@ -178,19 +178,19 @@ enum Framing {
     Chunked,
 }
 
-fn read_request(reader: &mut Reader<'_>) -> Result<Request, Unreadable> {
+fn read_request(reader: &mut Reader<'_>) -> Result<Request, RequestError> {
     let mut head_left = HEAD_BYTES_MAX;
     let line = reader.line(&mut head_left)?;
-    let mut words = line.split(' ');
-    let (Some(method), Some(target), Some(version), None) = (words.next(), words.next(), words.next(), words.next())
+    let mut parts = line.split(' ');
+    let (Some(method), Some(target), Some(version), None) = (parts.next(), parts.next(), parts.next(), parts.next())
     else {
         return Err(bad_request());
     };
     if !version.starts_with("HTTP/1.") {
         return Err(bad_request());
     }
-    let (framing, expects) = read_headers(reader, head_left)?;
-    if expects {
+    let (framing, expects_continue) = read_headers(reader, head_left)?;
+    if expects_continue {
         reader.stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n")?;
     }
     let body = match framing {
@@ -202,13 +202,13 @@ fn read_request(reader: &mut Reader<'_>) -> Result<Request, Unreadable> {
     Ok(Request { method: method.to_owned(), target: target.to_owned(), body })
 }
 
-/// Reads the headers. Returns the body framing and whether the client sent `Expect: 100-continue`.
-fn read_headers(reader: &mut Reader<'_>, mut left: usize) -> Result<(Framing, bool), Unreadable> {
-    let (mut framing, mut expects) = (Framing::Length(0), false);
+/// Reads the headers. Returns the body framing and whether the client sent `Connecting: 100-continue`.
+fn read_headers(reader: &mut Reader<'_>, mut remaining: usize) -> Result<(Framing, bool), RequestError> {
+    let (mut framing, mut expects_continue) = (Framing::Length(0), false);
     loop {
-        let line = reader.line(&mut left)?;
+        let line = reader.line(&mut remaining)?;
         if line.is_empty() {
-            return Ok((framing, expects));
+            return Ok((framing, expects_continue));
         }
         let (name, value) = line.split_once(':').ok_or_else(bad_request)?;
         let value = value.trim();
@@ -220,16 +220,16 @@ fn read_headers(reader: &mut Reader<'_>, mut left: usize) -> Result<(Framing, bo
             }
             framing = Framing::Chunked;
         } else if name.eq_ignore_ascii_case("expect") {
-            expects = value.eq_ignore_ascii_case("100-continue");
+            expects_continue = value.eq_ignore_ascii_case("100-continue");
         }
     }
 }
 
-fn read_chunks(reader: &mut Reader<'_>) -> Result<Vec<u8>, Unreadable> {
+fn read_chunks(reader: &mut Reader<'_>) -> Result<Vec<u8>, RequestError> {
     let mut body = Vec::new();
-    let mut left = HEAD_BYTES_MAX;
+    let mut remaining = HEAD_BYTES_MAX;
     loop {
-        let line = reader.line(&mut left)?;
+        let line = reader.line(&mut remaining)?;
         let digits = line.split(';').next().unwrap_or_default().trim();
         let n = usize::from_str_radix(digits, 16).map_err(|_| bad_request())?;
         if n > BODY_BYTES_MAX - body.len() {
@@ -237,11 +237,11 @@ fn read_chunks(reader: &mut Reader<'_>) -> Result<Vec<u8>, Unreadable> {
         }
         if n == 0 {
             // Skip the trailers.
-            while !reader.line(&mut left)?.is_empty() {}
+            while !reader.line(&mut remaining)?.is_empty() {}
             return Ok(body);
         }
         body.extend(reader.take(n)?);
-        if !reader.line(&mut left)?.is_empty() {
+        if !reader.line(&mut remaining)?.is_empty() {
             return Err(bad_request());
         }
     }
@@ -250,18 +250,18 @@ fn read_chunks(reader: &mut Reader<'_>) -> Result<Vec<u8>, Unreadable> {
 /// A buffered socket reader with a deadline.
 struct Reader<'a> {
     stream: &'a TcpStream,
-    until: Instant,
+    deadline: Instant,
     /// Bytes that were read but not yet consumed.
     bytes: Vec<u8>,
 }
 
 impl Reader<'_> {
     fn fill(&mut self) -> io::Result<()> {
-        let left = self.until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        self.stream.set_read_timeout(Some(left))?;
+        self.stream.set_read_timeout(Some(remaining))?;
         let mut chunk = [0; 4096];
         match self.stream.read(&mut chunk)? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -273,10 +273,10 @@ impl Reader<'_> {
     }
 
     /// Reads a line without its terminator and deducts its length from the `remaining` byte budget.
-    fn line(&mut self, left: &mut usize) -> Result<String, Unreadable> {
+    fn line(&mut self, remaining: &mut usize) -> Result<String, RequestError> {
         let end = loop {
             let end = self.bytes.iter().position(|b| *b == b'\n');
-            if end.unwrap_or(self.bytes.len()) > *left {
+            if end.unwrap_or(self.bytes.len()) > *remaining {
                 return Err(too_large(431));
             }
             match end {
@@ -284,7 +284,7 @@ impl Reader<'_> {
                 None => self.fill()?,
             }
         };
-        *left -= end;
+        *remaining -= end;
         let line = self.take(end + 1)?;
         let line = line.strip_suffix(b"\n").unwrap_or(&line);
         let line = line.strip_suffix(b"\r").unwrap_or(line);
@@ -341,7 +341,7 @@ mod tests {
     }
 
     /// Sends a request and returns the status code and body.
-    fn ask(address: SocketAddr, method: &str, path: &str, body: &str) -> (u16, String) {
+    fn call(address: SocketAddr, method: &str, path: &str, body: &str) -> (u16, String) {
         let length = body.len();
         let text =
             raw(address, &format!("{method} {path} HTTP/1.1\r\nHost: h\r\nContent-Length: {length}\r\n\r\n{body}"));
@@ -351,38 +351,38 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_set_shown_counted_and_deleted() {
-        let (at, registry) = server();
-        let get = |path| ask(at, "GET", path, "");
+    fn failpoint_can_be_set_read_counted_and_deleted() {
+        let (address, registry) = server();
+        let get = |path| call(address, "GET", path, "");
         assert_eq!(get("/"), (200, "one=\ntwo=\n".into()));
-        assert_eq!(ask(at, "PUT", "/one", "2*return"), (204, String::new()));
+        assert_eq!(call(address, "PUT", "/one", "2*return"), (204, String::new()));
         assert_eq!(get("/one"), (200, "2*return\n".into()));
         assert_eq!(get("/"), (200, "one=2*return\ntwo=\n".into()));
         assert_eq!(get("/one/count"), (200, "0".into()));
         (0..5).for_each(|_| drop(registry.hit("one")));
         assert_eq!(get("/one/count"), (200, "2".into()));
-        assert_eq!(ask(at, "PUT", "/go/pkg/one", "off"), (204, String::new()));
+        assert_eq!(call(address, "PUT", "/go/pkg/one", "off"), (204, String::new()));
         assert_eq!(get("/go/pkg/one/count"), (200, "0".into()));
-        assert_eq!(ask(at, "DELETE", "/one", ""), (204, String::new()));
+        assert_eq!(call(address, "DELETE", "/one", ""), (204, String::new()));
         assert_eq!(get("/"), (200, "one=\ntwo=\n".into()));
     }
 
     #[test]
-    fn several_names_are_set_at_once() {
-        let (at, _) = server();
-        assert_eq!(ask(at, "PUT", "/failpoints", "one=sleep(\"1ms\");two=off;"), (204, String::new()));
-        assert_eq!(ask(at, "GET", "/", ""), (200, "one=sleep(\"1ms\")\ntwo=off\n".into()));
+    fn multiple_failpoints_can_be_set_at_once() {
+        let (address, _) = server();
+        assert_eq!(call(address, "PUT", "/failpoints", "one=sleep(\"1ms\");two=off;"), (204, String::new()));
+        assert_eq!(call(address, "GET", "/", ""), (200, "one=sleep(\"1ms\")\ntwo=off\n".into()));
         assert_eq!(
-            ask(at, "PUT", "/FailPoints", "one"),
+            call(address, "PUT", "/FailPoints", "one"),
             (400, "fail to parse failpoint: bad failpoint \"one\"\n".into())
         );
         let unknown = "fail to set failpoint: failpoint: failpoint does not exist\n";
-        assert_eq!(ask(at, "PUT", "/failpoints", "none=off"), (400, unknown.into()));
+        assert_eq!(call(address, "PUT", "/failpoints", "none=off"), (400, unknown.into()));
     }
 
     #[test]
-    fn what_cannot_be_done_is_answered_in_gofails_words() {
-        let (at, _) = server();
+    fn errors_match_gofail() {
+        let (address, _) = server();
         let no_name = "failpoint: failpoint does not exist";
         let is_off = "failpoint: failpoint is disabled";
         for (method, path, body, code, text) in [
@@ -399,38 +399,38 @@ mod tests {
             ("POST", "/one", "off", 405, "Method not allowed\n".into()),
             ("GET", "http://h/one", "", 400, "malformed request URI\n".into()),
         ] {
-            assert_eq!(ask(at, method, path, body), (code, text), "{method} {path} {body:?}");
+            assert_eq!(call(address, method, path, body), (code, text), "{method} {path} {body:?}");
         }
     }
 
     #[test]
-    fn an_answer_has_gos_headers_and_closes() {
-        let (at, _) = server();
+    fn response_headers_match_go() {
+        let (address, _) = server();
         let head = "Connection: close\r\n\r\n";
         let plain = "Content-Type: text/plain; charset=utf-8\r\n";
-        let list = raw(at, "GET / HTTP/1.1\r\n\r\n");
+        let list = raw(address, "GET / HTTP/1.1\r\n\r\n");
         assert_eq!(list, format!("HTTP/1.1 200 OK\r\n{plain}Content-Length: 10\r\n{head}one=\ntwo=\n"));
-        let set = raw(at, "PUT /one HTTP/1.1\r\ncontent-length: 3\r\n\r\noff");
+        let set = raw(address, "PUT /one HTTP/1.1\r\ncontent-length: 3\r\n\r\noff");
         assert_eq!(set, format!("HTTP/1.1 204 No Content\r\n{head}"));
-        let method = raw(at, "PATCH /one HTTP/1.0\r\n\r\n");
+        let method = raw(address, "PATCH /one HTTP/1.0\r\n\r\n");
         let allow = format!("Allow: PUT\r\n{plain}X-Content-Type-Options: nosniff\r\nContent-Length: 19\r\n");
         assert_eq!(method, format!("HTTP/1.1 405 Method Not Allowed\r\n{allow}{head}Method not allowed\n"));
     }
 
     #[test]
-    fn a_body_may_come_in_chunks_and_on_demand() {
-        let (at, registry) = server();
+    fn supports_chunked_body_and_expect_continue() {
+        let (address, registry) = server();
         let chunked =
             "PUT /one HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2;x=y\r\n3*\r\n3\r\noff\r\n0\r\nt: u\r\n\r\n";
-        assert!(raw(at, chunked).starts_with("HTTP/1.1 204 "));
+        assert!(raw(address, chunked).starts_with("HTTP/1.1 204 "));
         assert_eq!(registry.status("one"), Ok(("3*off".into(), 0)));
         let expecting = "PUT /one HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\nprint";
-        assert!(raw(at, expecting).starts_with("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 "));
+        assert!(raw(address, expecting).starts_with("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 "));
     }
 
     #[test]
-    fn too_much_and_nonsense_are_refused() {
-        let (at, _) = server();
+    fn oversized_and_malformed_requests_are_rejected() {
+        let (address, _) = server();
         let long = "x".repeat(HEAD_BYTES_MAX);
         for (request, code) in [
             (format!("GET /{long}"), 431),
@@ -445,17 +445,17 @@ mod tests {
             ("GET /one HTTP/1.1 x\r\n".into(), 400),
             ("GET / HTTP/1.1\r\nnonsense\r\n\r\n".into(), 400),
         ] {
-            let text = raw(at, &request);
+            let text = raw(address, &request);
             assert!(text.starts_with(&format!("HTTP/1.1 {code} ")), "{:.60}: {text}", request);
         }
     }
 
     #[test]
-    fn a_client_that_leaves_early_does_no_harm() {
-        let (at, _) = server();
-        let mut stream = TcpStream::connect(at).expect("failed to connect");
+    fn truncated_request_has_no_effect() {
+        let (address, _) = server();
+        let mut stream = TcpStream::connect(address).expect("failed to connect");
         stream.write_all(b"PUT /one HTTP/1.1\r\nContent-Length: 9\r\n\r\noff").expect("failed to send the request");
         stream.shutdown(Shutdown::Both).expect("failed to shut down the socket");
-        assert_eq!(ask(at, "GET", "/one", "").0, 404);
+        assert_eq!(call(address, "GET", "/one", "").0, 404);
     }
 }

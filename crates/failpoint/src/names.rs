@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_holds_exactly_the_names_that_the_sources_use() {
+    fn table_matches_failpoints_in_source() {
         let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let mut used = BTreeSet::new();
         for krate in ["wal", "bolt", "store", "server", "rpc", "etcd"] {
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_document_names_every_one() {
+    fn every_failpoint_is_documented() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/failpoints.md");
         let document = std::fs::read_to_string(path).expect("failed to read docs/failpoints.md");
         let missing: Vec<_> = POINTS.iter().filter(|p| !document.contains(&format!("`{}`", p.name))).collect();

@@ -11,18 +11,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 /// An error from setting or querying a failpoint. The messages match gofail's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum RegistryError {
     Unknown,
     Disabled,
     BadTerm,
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for RegistryError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Refusal::Unknown => "failpoint: failpoint does not exist",
-            Refusal::Disabled => "failpoint: failpoint is disabled",
-            Refusal::BadTerm => "failpoint: could not parse terms",
+            RegistryError::Unknown => "failpoint: failpoint does not exist",
+            RegistryError::Disabled => "failpoint: failpoint is disabled",
+            RegistryError::BadTerm => "failpoint: could not parse terms",
         })
     }
 }
@@ -30,8 +30,8 @@ impl std::fmt::Display for Refusal {
 /// All failpoints of a process.
 pub struct Registry {
     slots: BTreeMap<&'static str, Slot>,
-    dice: Mutex<u64>,
-    quiet: Mutex<()>,
+    rng: Mutex<u64>,
+    panic_lock: Mutex<()>,
 }
 
 struct Slot {
@@ -50,22 +50,22 @@ impl Registry {
     /// Creates a registry with all failpoints disabled. `seed` seeds the random numbers for percentage terms.
     pub fn new(points: &'static [Point], seed: u64) -> Registry {
         let slots = points.iter().map(|point| (point.name, Slot { point, armed: RwLock::new(None) })).collect();
-        Registry { slots, dice: Mutex::new(seed), quiet: Mutex::new(()) }
+        Registry { slots, rng: Mutex::new(seed), panic_lock: Mutex::new(()) }
     }
 
     /// Looks up a failpoint by its bare name or, as before gofail 0.1.0, by its package-qualified name.
-    fn slot(&self, name: &str) -> Result<&Slot, Refusal> {
+    fn slot(&self, name: &str) -> Result<&Slot, RegistryError> {
         let (package, bare) = name.rsplit_once('/').map_or((None, name), |(package, bare)| (Some(package), bare));
-        let slot = self.slots.get(bare).ok_or(Refusal::Unknown)?;
-        if package.is_none_or(|p| p == slot.point.package) { Ok(slot) } else { Err(Refusal::Unknown) }
+        let slot = self.slots.get(bare).ok_or(RegistryError::Unknown)?;
+        if package.is_none_or(|p| p == slot.point.package) { Ok(slot) } else { Err(RegistryError::Unknown) }
     }
 
     /// Sets a failpoint's terms and resets its count.
-    pub fn enable(&self, name: &str, text: &str) -> Result<(), Refusal> {
+    pub fn enable(&self, name: &str, text: &str) -> Result<(), RegistryError> {
         let slot = self.slot(name)?;
         let Some(terms) = Terms::parse(text) else {
-            act::say(format_args!("failed to enable \"{name}={text}\" ({})", Refusal::BadTerm));
-            return Err(Refusal::BadTerm);
+            act::print_line(format_args!("failed to enable \"{name}={text}\" ({})", RegistryError::BadTerm));
+            return Err(RegistryError::BadTerm);
         };
         let armed = Armed { text: text.to_owned(), count: AtomicU64::new(0), terms: Mutex::new(terms) };
         *slot.armed.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(armed));
@@ -73,14 +73,14 @@ impl Registry {
     }
 
     /// Disables a failpoint. An action that is already running continues.
-    pub fn disable(&self, name: &str) -> Result<(), Refusal> {
+    pub fn disable(&self, name: &str) -> Result<(), RegistryError> {
         let mut armed = self.slot(name)?.armed.write().unwrap_or_else(PoisonError::into_inner);
-        armed.take().map(drop).ok_or(Refusal::Disabled)
+        armed.take().map(drop).ok_or(RegistryError::Disabled)
     }
 
     /// Returns a failpoint's terms and execution count.
-    pub fn status(&self, name: &str) -> Result<(String, u64), Refusal> {
-        let armed = self.slot(name)?.armed().ok_or(Refusal::Disabled)?;
+    pub fn status(&self, name: &str) -> Result<(String, u64), RegistryError> {
+        let armed = self.slot(name)?.armed().ok_or(RegistryError::Disabled)?;
         Ok((armed.text.clone(), armed.count.load(Ordering::Relaxed)))
     }
 
@@ -98,26 +98,26 @@ impl Registry {
         let slot = self.slot(name).ok()?;
         let armed = slot.armed()?;
         let mut terms = armed.terms.lock().unwrap_or_else(PoisonError::into_inner);
-        let action = terms.evaluate(&mut || self.throw())?;
+        let action = terms.evaluate(&mut || self.random())?;
         armed.count.fetch_add(1, Ordering::Relaxed);
         let value = act::perform(self, slot.point, action)?;
         match (slot.point.kind, &value) {
             (Kind::Unit, Value::Unit) | (Kind::Text, Value::Text(_)) => Some(value),
             (kind, other) => {
-                act::say_bad_type(name, other, kind);
+                act::report_bad_type(name, other, kind);
                 None
             }
         }
     }
 
     /// Returns a guard that keeps `panic` actions from terminating the process while it is held.
-    pub fn quiet(&self) -> MutexGuard<'_, ()> {
-        self.quiet.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn block_panics(&self) -> MutexGuard<'_, ()> {
+        self.panic_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns a random number in `[0, 1)`, using SplitMix64.
-    fn throw(&self) -> f64 {
-        let mut state = self.dice.lock().unwrap_or_else(PoisonError::into_inner);
+    fn random(&self) -> f64 {
+        let mut state = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
         *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = *state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -161,27 +161,27 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_known_alone_and_behind_its_package() {
+    fn lookup_accepts_bare_and_qualified_names() {
         let r = registry();
         assert_eq!(r.enable("unit", "off"), Ok(()));
         assert_eq!(r.enable("go/pkg/unit", "print"), Ok(()));
         assert_eq!(r.status("unit"), Ok(("print".into(), 0)));
         for unknown in ["", "none", "pkg/unit", "go/pkg/none", "/unit", "unit/"] {
-            assert_eq!(r.enable(unknown, "off"), Err(Refusal::Unknown), "{unknown}");
+            assert_eq!(r.enable(unknown, "off"), Err(RegistryError::Unknown), "{unknown}");
         }
     }
 
     #[test]
-    fn setting_counting_and_turning_off() {
+    fn enable_count_and_disable() {
         let r = registry();
-        assert_eq!(r.status("unit"), Err(Refusal::Disabled));
-        assert_eq!(r.disable("unit"), Err(Refusal::Disabled));
+        assert_eq!(r.status("unit"), Err(RegistryError::Disabled));
+        assert_eq!(r.disable("unit"), Err(RegistryError::Disabled));
         assert_eq!(r.hit("unit"), None);
         r.enable("unit", "2*return->1*off").expect("valid term");
         let hits: Vec<_> = (0..4).map(|_| r.hit("unit")).collect();
         assert_eq!(hits, [Some(Value::Unit), Some(Value::Unit), None, None]);
         assert_eq!(r.status("unit"), Ok(("2*return->1*off".into(), 3)));
-        assert_eq!(r.enable("unit", "nonsense"), Err(Refusal::BadTerm));
+        assert_eq!(r.enable("unit", "nonsense"), Err(RegistryError::BadTerm));
         assert_eq!(r.listing(), "text=\nunit=2*return->1*off\n");
         assert_eq!(r.enable("unit", "off"), Ok(()));
         assert_eq!(r.status("unit"), Ok(("off".into(), 0)));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_value_of_the_names_kind_arrives() {
+    fn return_value_must_match_failpoint_kind() {
         let r = registry();
         for (name, term, expected) in [
             ("text", "return(\"no space\")", Some(Value::Text("no space".into()))),
@@ -206,18 +206,18 @@ mod tests {
     }
 
     #[test]
-    fn a_sleep_takes_its_time_and_nonsense_none() {
+    fn sleep_waits_and_ignores_invalid_durations() {
         let r = registry();
-        for (term, least_ms) in [("sleep(30)", 30), ("sleep(\"30ms\")", 30), ("sleep(\"x\")", 0), ("sleep", 0)] {
+        for (term, min_ms) in [("sleep(30)", 30), ("sleep(\"30ms\")", 30), ("sleep(\"x\")", 0), ("sleep", 0)] {
             r.enable("unit", term).expect("valid term");
-            let began = Instant::now();
+            let started = Instant::now();
             assert_eq!(r.hit("unit"), None);
-            assert!(began.elapsed() >= Duration::from_millis(least_ms), "{term}");
+            assert!(started.elapsed() >= Duration::from_millis(min_ms), "{term}");
         }
     }
 
     #[test]
-    fn percentages_are_kept_and_repeat_with_the_seed() {
+    fn percentages_are_honored_and_deterministic() {
         let draw = || {
             let r = registry();
             r.enable("unit", "25%return").expect("valid term");

@@ -96,18 +96,18 @@ impl Terms {
     }
 
     /// Returns the action of the first allowed term. `random` must return a number in `[0, 1)`.
-    pub fn evaluate(&mut self, dice: &mut dyn FnMut() -> f64) -> Option<Action> {
-        self.0.iter_mut().find_map(|t| t.modifiers.iter_mut().all(|m| m.allows(dice)).then(|| t.action.clone()))
+    pub fn evaluate(&mut self, random: &mut dyn FnMut() -> f64) -> Option<Action> {
+        self.0.iter_mut().find_map(|t| t.modifiers.iter_mut().all(|m| m.allows(random)).then(|| t.action.clone()))
     }
 }
 
 impl Modifier {
-    fn allows(&mut self, dice: &mut dyn FnMut() -> f64) -> bool {
+    fn allows(&mut self, random: &mut dyn FnMut() -> f64) -> bool {
         match self {
-            Modifier::Chance(chance) => dice() <= *chance,
+            Modifier::Chance(chance) => random() <= *chance,
             Modifier::Count(0) => false,
-            Modifier::Count(left) => {
-                *left -= 1;
+            Modifier::Count(remaining) => {
+                *remaining -= 1;
                 true
             }
         }
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_term_is_a_verb_with_a_value() {
+    fn valid_terms_parse() {
         for (term, expected) in [
             ("off", action(Verb::Off, Value::Unit)),
             ("return", action(Verb::Return, Value::Unit)),
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_term_is_refused() {
+    fn invalid_terms_are_rejected() {
         for bad in [
             "",
             "x",
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn counted_terms_are_used_up_in_order_and_then_nothing_happens() {
+    fn counted_terms_are_exhausted_in_order() {
         let mut terms = Terms::parse("2*return(1)->1*return(2)").expect("valid terms");
         let mut seen = || terms.evaluate(&mut never).map(|a| a.value);
         assert_eq!([seen(), seen()], [Some(Value::Int(1)), Some(Value::Int(1))]);
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_term_without_a_modifier_stays() {
+    fn term_without_modifier_repeats_forever() {
         let mut terms = Terms::parse("1*panic->0*print->off").expect("valid terms");
         let mut seen = || terms.evaluate(&mut never).map(|a| a.verb);
         assert_eq!([seen(), seen(), seen()], [Some(Verb::Panic), Some(Verb::Off), Some(Verb::Off)]);
@@ -290,19 +290,19 @@ mod tests {
 
     #[test]
     fn a_percentage_falls_through_to_the_next_term() {
-        let mut throws = [0.2, 0.3, 0.25].into_iter();
-        let mut dice = || throws.next().expect("one random number per evaluation");
+        let mut samples = [0.2, 0.3, 0.25].into_iter();
+        let mut random = || samples.next().expect("one random number per evaluation");
         let mut terms = Terms::parse("25%return->off").expect("valid terms");
-        let verbs: Vec<_> = (0..3).filter_map(|_| terms.evaluate(&mut dice)).map(|a| a.verb).collect();
+        let verbs: Vec<_> = (0..3).filter_map(|_| terms.evaluate(&mut random)).map(|a| a.verb).collect();
         assert_eq!(verbs, [Verb::Return, Verb::Off, Verb::Return]);
     }
 
     #[test]
-    fn a_count_behind_a_percentage_counts_only_what_the_percentage_allowed() {
-        let mut throws = [0.9, 0.1, 0.1].into_iter();
-        let mut dice = || throws.next().expect("one random number per evaluation");
+    fn count_is_consumed_only_when_percentage_passes() {
+        let mut samples = [0.9, 0.1, 0.1].into_iter();
+        let mut random = || samples.next().expect("one random number per evaluation");
         let mut terms = Terms::parse("50%1*print").expect("valid terms");
-        let hits: Vec<_> = (0..3).map(|_| terms.evaluate(&mut dice).is_some()).collect();
+        let hits: Vec<_> = (0..3).map(|_| terms.evaluate(&mut random).is_some()).collect();
         assert_eq!(hits, [false, true, false]);
     }
 }

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_parse_as_go_parses_them() {
+    fn parse_duration_matches_go() {
         let cases: &[(&str, Result<i64, &str>)] = &[
             ("0", Ok(0)),
             ("-0", Ok(0)),
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_print_as_go_prints_them() {
+    fn format_duration_matches_go() {
         let cases: &[(u64, &str)] = &[
             (0, "0s"),
             (1, "1ns"),
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_gos() {
+    fn fractional_durations_match_go() {
         assert_eq!(parse_duration("1h2m3.5s"), Ok(3_723_500_000_000));
         assert_eq!(parse_duration("5").unwrap_err(), "time: missing unit in duration \"5\"");
         assert_eq!(format_duration(Duration::from_micros(3_952)), "3.952ms");

@@ -10,7 +10,7 @@ mod url;
 
 pub use duration::{clamp, format_duration, format_nanoseconds, parse_duration};
 pub use member_url::{MemberUrl, Scheme};
-pub use number::{NumberError, Why, parse_bool, parse_int, parse_uint};
+pub use number::{NumberError, NumberErrorKind, parse_bool, parse_int, parse_uint};
 pub use proxy::Proxies;
-pub use text::{bytes_text, is_shown, json_string, log_string, os_text, quote, quote_all, split_csv, unquote};
+pub use text::{format_bytes, is_printable_text, json_string, log_string, format_os_error, quote, quote_all, split_csv, unquote};
 pub use url::{Url, escape_host, join_host_port, resolvable, split_host_port, without_zone};

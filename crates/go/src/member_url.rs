@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_of_good_urls() {
+    fn valid_urls_are_split_into_components() {
         let u = MemberUrl::parse(" http://127.0.0.1:2379 ").unwrap();
         assert_eq!(
             (u.scheme, u.host.as_str(), u.port, u.as_str()),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn socket_files_of_unix_urls() {
+    fn unix_urls_map_to_socket_paths() {
         for (url, path) in [
             ("unix://localhost:20000", "localhost:20000"),
             ("unix://etcd.unix:1", "etcd.unix:1"),
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_urls_are_refused_with_etcds_texts() {
+    fn invalid_urls_return_go_errors() {
         for (url, text) in [
             ("foo", "URL scheme must be http, https, unix, or unixs: foo"),
             ("", "URL scheme must be http, https, unix, or unixs: "),
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn another_host_keeps_port_and_scheme() {
+    fn with_host_keeps_port_and_scheme() {
         assert_eq!(
             MemberUrl::parse("http://localhost:2380").unwrap().with_host("10.0.0.7").as_str(),
             "http://10.0.0.7:2380"

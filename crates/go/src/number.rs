@@ -4,7 +4,7 @@ use crate::quote;
 
 /// The reason that a number failed to parse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum NumberErrorKind {
     Syntax,
     Range,
 }
@@ -12,21 +12,21 @@ pub enum Why {
 /// A parse error that is displayed like Go's `strconv.NumError`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NumberError {
-    pub why: Why,
+    pub kind: NumberErrorKind,
     function: &'static str,
     text: String,
 }
 
 impl NumberError {
-    fn new(why: Why, function: &'static str, text: &str) -> NumberError {
-        NumberError { why, function, text: text.to_owned() }
+    fn new(kind: NumberErrorKind, function: &'static str, text: &str) -> NumberError {
+        NumberError { kind, function, text: text.to_owned() }
     }
 
     /// Returns the message that Go's `flag` package uses for this error.
     pub fn flag_text(&self) -> &'static str {
-        match self.why {
-            Why::Syntax => "parse error",
-            Why::Range => "value out of range",
+        match self.kind {
+            NumberErrorKind::Syntax => "parse error",
+            NumberErrorKind::Range => "value out of range",
         }
     }
 }
@@ -39,11 +39,11 @@ impl From<NumberError> for String {
 
 impl std::fmt::Display for NumberError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let why = match self.why {
-            Why::Syntax => "invalid syntax",
-            Why::Range => "value out of range",
+        let reason = match self.kind {
+            NumberErrorKind::Syntax => "invalid syntax",
+            NumberErrorKind::Range => "value out of range",
         };
-        write!(f, "strconv.{}: parsing {}: {why}", self.function, quote(&self.text))
+        write!(f, "strconv.{}: parsing {}: {reason}", self.function, quote(&self.text))
     }
 }
 
@@ -55,7 +55,7 @@ pub fn parse_bool(text: &str) -> Result<bool, NumberError> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err(NumberError::new(Why::Syntax, "ParseBool", text)),
+        _ => Err(NumberError::new(NumberErrorKind::Syntax, "ParseBool", text)),
     }
 }
 
@@ -64,7 +64,7 @@ pub fn parse_bool(text: &str) -> Result<bool, NumberError> {
 /// # Errors
 /// Fails if the text is not a number or does not fit in `bits` bits.
 pub fn parse_uint(text: &str, base: u32, bits: u32) -> Result<u64, NumberError> {
-    magnitude(text, base, bits).map_err(|why| NumberError::new(why, "ParseUint", text))
+    magnitude(text, base, bits).map_err(|kind| NumberError::new(kind, "ParseUint", text))
 }
 
 /// Parses a signed integer like Go's `strconv.ParseInt(text, base, 64)`. Use base 10 for `Atoi`.
@@ -77,27 +77,27 @@ pub fn parse_int(text: &str, base: u32) -> Result<i64, NumberError> {
         Some(b'+') => (false, &text[1..]),
         _ => (false, text),
     };
-    let failed = |why| NumberError::new(why, "ParseInt", text);
+    let failed = |kind| NumberError::new(kind, "ParseInt", text);
     let magnitude = magnitude(digits, base, 64).map_err(failed)?;
     let value = if negative { -i128::from(magnitude) } else { i128::from(magnitude) };
-    i64::try_from(value).map_err(|_| failed(Why::Range))
+    i64::try_from(value).map_err(|_| failed(NumberErrorKind::Range))
 }
 
-fn magnitude(text: &str, base: u32, bits: u32) -> Result<u64, Why> {
+fn magnitude(text: &str, base: u32, bits: u32) -> Result<u64, NumberErrorKind> {
     let (radix, digits) = if base == 0 { radix_of(text) } else { (base, text) };
-    if digits.is_empty() || base == 0 && !underscores_stand_between_digits(text) {
-        return Err(Why::Syntax);
+    if digits.is_empty() || base == 0 && !underscores_ok(text) {
+        return Err(NumberErrorKind::Syntax);
     }
     let mut value: u64 = 0;
     let mut overflow = false;
     for c in digits.chars().filter(|c| base != 0 || *c != '_') {
-        let digit = c.to_digit(radix).ok_or(Why::Syntax)?;
+        let digit = c.to_digit(radix).ok_or(NumberErrorKind::Syntax)?;
         let next = value.checked_mul(u64::from(radix)).and_then(|v| v.checked_add(u64::from(digit)));
         overflow |= next.is_none();
         value = next.unwrap_or(u64::MAX);
     }
     let max = if bits >= 64 { u64::MAX } else { (1 << bits) - 1 };
-    if overflow || value > max { Err(Why::Range) } else { Ok(value) }
+    if overflow || value > max { Err(NumberErrorKind::Range) } else { Ok(value) }
 }
 
 fn radix_of(text: &str) -> (u32, &str) {
@@ -112,7 +112,7 @@ fn radix_of(text: &str) -> (u32, &str) {
 }
 
 /// Returns whether every underscore is between two digits. A base prefix counts as a digit.
-fn underscores_stand_between_digits(text: &str) -> bool {
+fn underscores_ok(text: &str) -> bool {
     let prefixed = matches!(text.get(..2), Some("0x" | "0X" | "0o" | "0O" | "0b" | "0B"));
     let mut last_was_digit = prefixed;
     for c in text.chars().skip(if prefixed { 2 } else { 0 }) {
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_their_errors_are_gos() {
+    fn error_messages_match_strconv() {
         assert_eq!(parse_int("0x10", 0), Ok(16));
         assert_eq!(parse_int("-3", 0), Ok(-3));
         assert_eq!(parse_int("7d", 16), Ok(0x7d));
@@ -147,10 +147,10 @@ mod tests {
     }
 
     #[test]
-    fn numbers_parse_as_go_parses_them() {
-        use Why::{Range, Syntax};
-        let why = |e: NumberError| e.why;
-        let cases: &[(&str, Result<u64, Why>)] = &[
+    fn integer_parsing_matches_strconv() {
+        use NumberErrorKind::{Range, Syntax};
+        let kind = |e: NumberError| e.kind;
+        let cases: &[(&str, Result<u64, NumberErrorKind>)] = &[
             ("0", Ok(0)),
             ("42", Ok(42)),
             ("0x1F", Ok(31)),
@@ -174,13 +174,13 @@ mod tests {
             (" 1", Err(Syntax)),
         ];
         for (text, want) in cases {
-            assert_eq!(parse_uint(text, 0, 64).map_err(why), *want, "{text:?}");
+            assert_eq!(parse_uint(text, 0, 64).map_err(kind), *want, "{text:?}");
         }
-        assert_eq!(parse_uint("4294967296", 0, 32).map_err(why), Err(Range));
+        assert_eq!(parse_uint("4294967296", 0, 32).map_err(kind), Err(Range));
         assert_eq!(parse_int("-0x10", 0), Ok(-16));
         assert_eq!(parse_int("-9223372036854775808", 0), Ok(i64::MIN));
-        assert_eq!(parse_int("9223372036854775808", 0).map_err(why), Err(Range));
-        assert_eq!(parse_int("--1", 0).map_err(why), Err(Syntax));
+        assert_eq!(parse_int("9223372036854775808", 0).map_err(kind), Err(Range));
+        assert_eq!(parse_int("--1", 0).map_err(kind), Err(Syntax));
         for (text, want) in [
             ("010", Ok(10)),
             ("+5", Ok(5)),
@@ -192,12 +192,12 @@ mod tests {
             ("--5", Err(Syntax)),
             ("9223372036854775808", Err(Range)),
         ] {
-            assert_eq!(parse_int(text, 10).map_err(why), want, "{text:?}");
+            assert_eq!(parse_int(text, 10).map_err(kind), want, "{text:?}");
         }
     }
 
     #[test]
-    fn booleans_are_gos_twelve_spellings() {
+    fn bool_parsing_matches_strconv() {
         for text in ["1", "t", "T", "true", "TRUE", "True"] {
             assert_eq!(parse_bool(text), Ok(true));
         }
@@ -205,7 +205,7 @@ mod tests {
             assert_eq!(parse_bool(text), Ok(false));
         }
         for text in ["", "yes", "tRUE", "2"] {
-            assert_eq!(parse_bool(text).unwrap_err().why, Why::Syntax);
+            assert_eq!(parse_bool(text).unwrap_err().kind, NumberErrorKind::Syntax);
         }
     }
 }

@@ -37,7 +37,7 @@ fn quote_char(out: &mut String, c: char) {
 }
 
 /// Returns whether `text` is valid UTF-8 with only printable characters (Go's `unicode.IsPrint`).
-pub fn is_shown(text: &[u8]) -> bool {
+pub fn is_printable_text(text: &[u8]) -> bool {
     std::str::from_utf8(text).is_ok_and(|text| text.chars().all(is_printable))
 }
 
@@ -122,7 +122,7 @@ pub fn quote_all(texts: &[String]) -> String {
 }
 
 /// Formats a size like Go's `humanize.Bytes`: SI units, with one decimal for values below 10.
-pub fn bytes_text(bytes: u64) -> String {
+pub fn format_bytes(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {
         return format!("{bytes} B");
@@ -211,7 +211,7 @@ fn json(text: &str, also_escaped: &[char]) -> String {
 }
 
 /// Formats an OS error as Go does: libc's message with a lowercase first letter. Other errors are formatted unchanged.
-pub fn os_text(e: &std::io::Error) -> String {
+pub fn format_os_error(e: &std::io::Error) -> String {
     let text = e.to_string();
     let Some((plain, _)) = text.split_once(" (os error") else { return text };
     let mut chars = plain.chars();
@@ -223,14 +223,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unassigned_characters_are_not_shown_and_marks_are() {
-        for (text, shown) in [("\u{3922e}", false), ("\u{378}", false), ("\u{a0}", false), ("\u{301}é'", true)] {
-            assert_eq!(is_shown(text.as_bytes()), shown, "{text:?}");
+    fn combining_marks_are_printable_and_unassigned_are_not() {
+        for (text, printable) in [("\u{3922e}", false), ("\u{378}", false), ("\u{a0}", false), ("\u{301}é'", true)] {
+            assert_eq!(is_printable_text(text.as_bytes()), printable, "{text:?}");
         }
     }
 
     #[test]
-    fn quoting_is_gos() {
+    fn quoting_matches_strconv() {
         assert_eq!(quote("a\u{1}é\"\\".as_bytes()), r#""a\x01é\"\\""#);
         assert_eq!(quote(b"a\xff\n"), r#""a\xff\n""#);
         assert_eq!(quote("\u{200b}\u{a0}".as_bytes()), r#""\u200b\u00a0""#);
@@ -256,7 +256,7 @@ mod tests {
             (999_999, "1000 kB"),
             (1_000, "1.0 kB"),
         ] {
-            assert_eq!(bytes_text(bytes), text, "{bytes}");
+            assert_eq!(format_bytes(bytes), text, "{bytes}");
         }
     }
 

@@ -40,17 +40,17 @@ impl Url {
     /// Returns Go's message: `parse "TEXT": REASON`.
     pub fn parse(text: &str) -> Result<Url, String> {
         let (main, fragment) = text.split_once('#').unwrap_or((text, ""));
-        let mut url = parse_reference(main).map_err(|why| format!("parse {}: {why}", quote(main)))?;
+        let mut url = parse_reference(main).map_err(|reason| format!("parse {}: {reason}", quote(main)))?;
         if !fragment.is_empty() {
             let decoded = unescape(fragment, Component::Fragment);
-            let decoded = decoded.map_err(|why| format!("parse {}: {why}", quote(text)))?;
+            let decoded = decoded.map_err(|reason| format!("parse {}: {reason}", quote(text)))?;
             url.text.push('#');
             url.text.push_str(&reencode(fragment, &decoded, Component::Fragment));
         }
         Ok(url)
     }
 
-    /// Returns the host without brackets, and the port, which may be empty (Go's `Hostname` and `Port`).
+    /// Returns the host without brackets, and the port, which may be empty (Go's `Hostname` and `ServerState`).
     pub fn host_and_port(&self) -> (&str, &str) {
         let has_port = |(_, port): &(&str, &str)| port.bytes().all(|b| b.is_ascii_digit());
         let (host, port) = self.host.rsplit_once(':').filter(has_port).unwrap_or((&self.host, ""));
@@ -186,11 +186,11 @@ fn parse_host(scheme: &str, host: &str) -> Result<Vec<u8>, String> {
     // RFC 6874: the zone follows a percent sign, which is itself percent-encoded.
     let (address, zone) = literal.split_at(literal.find("%25").unwrap_or(literal.len()));
     let (address, zone) = (unescape(address, Component::Host)?, unescape(zone, Component::Zone)?);
-    let shown = String::from_utf8_lossy(&address);
-    if zone.is_empty() && shown.parse::<std::net::Ipv4Addr>().is_ok() {
+    let address_text = String::from_utf8_lossy(&address);
+    if zone.is_empty() && address_text.parse::<std::net::Ipv4Addr>().is_ok() {
         return Err("invalid IP-literal".into());
     }
-    if shown.parse::<Ipv6Addr>().is_err() || zone == b"%" {
+    if address_text.parse::<Ipv6Addr>().is_err() || zone == b"%" {
         return Err(format!("invalid host: ParseAddr({}): unable to parse IP", quote([address, zone].concat())));
     }
     // Go accepts such a zone, but prints it with escapes that it then refuses to parse, so no peer could use the URL.
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_urls_fail_with_gos_texts() {
+    fn invalid_urls_return_go_errors() {
         for (text, reason) in [
             ("http://[fe80::1%eth0]:1", "invalid URL escape \"%et\""),
             ("http://%41:1", "invalid URL escape \"%41\""),
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_that_could_not_be_parsed_again_is_refused() {
+    fn non_ascii_zone_is_rejected() {
         assert!(parse_host("http", "[fe80::1%25eth0]:2380").is_ok());
         assert!(parse_host("http", "[fe80::1%25éth0]:2380").unwrap_err().contains("is not ASCII"));
     }

@@ -10,27 +10,27 @@ use std::time::{Duration, Instant};
 /// Number of samples per second of CPU time, as in Go.
 const FREQUENCY: i32 = 100;
 /// Substrings of the paths of libraries in which stacks are not unwound.
-const LEFT_OUT: [&str; 3] = ["/libgcc_s", "/ld-linux", "linux-vdso"];
+const BLOCKLIST: [&str; 3] = ["/libgcc_s", "/ld-linux", "linux-vdso"];
 
 /// A running CPU profiler. Dropping it stops sampling.
-pub struct Sampling {
+pub struct CpuProfiler {
     guard: ProfilerGuard<'static>,
-    begun: Instant,
+    started_at: Instant,
 }
 
 /// CPU samples whose addresses have not been resolved to symbols yet.
 pub struct Samples {
     report: UnresolvedReport,
-    lasted: Duration,
+    duration: Duration,
 }
 
-impl Sampling {
+impl CpuProfiler {
     /// Starts sampling.
     ///
     /// # Errors
     /// Fails if another CPU profile is running or a temporary file cannot be created.
-    pub fn start() -> Result<Sampling, String> {
-        let guard = ProfilerGuardBuilder::default().frequency(FREQUENCY).blocklist(&LEFT_OUT).build();
+    pub fn start() -> Result<CpuProfiler, String> {
+        let guard = ProfilerGuardBuilder::default().frequency(FREQUENCY).blocklist(&BLOCKLIST).build();
         let guard = guard.map_err(|e| match e {
             pprof::Error::Running => "cpu profiling already in use".to_owned(),
             pprof::Error::CreatingError => {
@@ -38,7 +38,7 @@ impl Sampling {
             }
             other => other.to_string(),
         })?;
-        Ok(Sampling { guard, begun: Instant::now() })
+        Ok(CpuProfiler { guard, started_at: Instant::now() })
     }
 
     /// Stops sampling and returns the samples, without the slow step of resolving symbols.
@@ -47,7 +47,7 @@ impl Sampling {
     /// Fails if the recorded samples cannot be read.
     pub fn finish(self) -> Result<Samples, String> {
         let report = self.guard.report().build_unresolved().map_err(|e| e.to_string())?;
-        Ok(Samples { report, lasted: self.begun.elapsed() })
+        Ok(Samples { report, duration: self.started_at.elapsed() })
     }
 }
 
@@ -57,7 +57,7 @@ impl Samples {
         let period = 1_000_000_000 / i64::from(FREQUENCY);
         let mut profile = Profile::new(&[("samples", "count"), ("cpu", "nanoseconds")])
             .with_period(("cpu", "nanoseconds"), period)
-            .over(self.lasted);
+            .with_duration(self.duration);
         for (stack, count) in self.report.data {
             let stack = Frames::from(stack);
             let frames: Vec<Frame> = stack.frames.iter().map(|calls| frame(calls)).collect();
@@ -77,14 +77,14 @@ fn frame(calls: &[pprof::Symbol]) -> Frame {
     Frame(calls.iter().map(call).collect())
 }
 
-impl std::fmt::Debug for Sampling {
+impl std::fmt::Debug for CpuProfiler {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("CpuProfiler").field("started_at", &self.begun).finish_non_exhaustive()
+        f.debug_struct("CpuProfiler").field("started_at", &self.started_at).finish_non_exhaustive()
     }
 }
 
 impl std::fmt::Debug for Samples {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Samples").field("duration", &self.lasted).finish_non_exhaustive()
+        f.debug_struct("Samples").field("duration", &self.duration).finish_non_exhaustive()
     }
 }

@@ -109,7 +109,7 @@ impl Profile {
         };
         // The pprof format requires the string table to start with the empty string.
         profile.string("");
-        profile.root.sample_types = types.iter().map(|of| profile.value_type(*of)).collect();
+        profile.root.sample_types = types.iter().map(|sample_type| profile.value_type(*sample_type)).collect();
         profile.root.time_nanos = nanos(SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
         profile
     }
@@ -124,21 +124,21 @@ impl Profile {
 
     /// Sets the sample type that tools display by default. Without this, they use the last type.
     #[must_use]
-    pub fn showing(mut self, kind: &str) -> Profile {
+    pub fn with_default_type(mut self, kind: &str) -> Profile {
         self.root.default_sample_type = self.string(kind);
         self
     }
 
     /// Sets the duration that the profile covers.
     #[must_use]
-    pub fn over(mut self, duration: Duration) -> Profile {
+    pub fn with_duration(mut self, duration: Duration) -> Profile {
         self.root.duration_nanos = nanos(duration);
         self
     }
 
     /// Adds a free-form comment for readers of the profile.
     #[must_use]
-    pub fn remarking(mut self, text: &str) -> Profile {
+    pub fn with_comment(mut self, text: &str) -> Profile {
         let text = self.string(text);
         self.root.comments.push(text);
         self
@@ -210,21 +210,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_the_same_stands_in_the_tables_once() {
+    fn table_entries_are_deduplicated() {
         let mut profile = Profile::new(&[("samples", "count"), ("cpu", "nanoseconds")])
             .with_period(("cpu", "nanoseconds"), 10)
-            .over(Duration::from_secs(1))
-            .remarking("of a test");
+            .with_duration(Duration::from_secs(1))
+            .with_comment("of a test");
         let (outer, inlined) = (frame(&[("outer", 1)]), frame(&[("inner", 3), ("middle", 2)]));
         profile.add([&inlined, &outer], &[2, 20], &[("thread", "core")]);
         profile.add([&outer], &[1, 10], &[("thread", "core")]);
         let mut plain = Vec::new();
-        let packed = profile.into_bytes();
-        flate2::read::GzDecoder::new(&packed[..]).read_to_end(&mut plain).unwrap();
+        let compressed = profile.into_bytes();
+        flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut plain).unwrap();
         let root = Root::decode(&plain[..]).unwrap();
         let text = |index: i64| root.strings[usize::try_from(index).unwrap()].as_str();
         assert_eq!(text(0), "");
-        let types: Vec<_> = root.sample_types.iter().map(|of| (text(of.kind), text(of.unit))).collect();
+        let types: Vec<_> = root.sample_types.iter().map(|sample_type| (text(sample_type.kind), text(sample_type.unit))).collect();
         assert_eq!(types, [("samples", "count"), ("cpu", "nanoseconds")]);
         assert_eq!((root.samples.len(), root.locations.len(), root.functions.len()), (2, 2, 3));
         assert_eq!(root.samples[0].locations, [1, 2]);

@@ -15,22 +15,22 @@ use tikv_jemalloc_ctl::{profiling, raw};
 const NOT_BUILT: &str = "heap profiling is unavailable: jemalloc was built or started without prof:true";
 
 /// Name prefixes of jemalloc's internal functions, which are trimmed from allocation stacks.
-const OWN: [&str; 3] = ["_rjem_", "prof_", "imalloc"];
+const ALLOCATOR_PREFIXES: [&str; 3] = ["_rjem_", "prof_", "imalloc"];
 
 /// The sampled heap allocations at one point in time.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Heap {
     /// Average number of allocated bytes between two samples.
     interval: u64,
-    places: Vec<Place>,
+    sites: Vec<AllocationSite>,
 }
 
 /// The allocations made from one call stack, estimated from samples.
 #[derive(Clone, Debug, PartialEq)]
-struct Place {
+struct AllocationSite {
     /// Return addresses of the stack, innermost first.
     stack: Vec<usize>,
-    held: Amount,
+    in_use: Amount,
     /// Total allocated since sampling started, including memory that was freed.
     allocated: Amount,
 }
@@ -43,9 +43,9 @@ struct Amount {
 
 /// The sample type that pprof tools display by default for a heap profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum First {
+pub enum DefaultSampleType {
     /// Memory in use, as in Go's `heap` profile.
-    Held,
+    InUse,
     /// All memory ever allocated, as in Go's `allocs` profile.
     Allocated,
 }
@@ -55,14 +55,14 @@ pub enum First {
 /// # Errors
 /// Fails if jemalloc was built or started without profiling support.
 pub fn start() -> Result<(), String> {
-    if !is_built() {
+    if !is_available() {
         return Err(NOT_BUILT.to_owned());
     }
     // SAFETY: `prof.active` has type `bool` ("prof.active (bool) rw" in the jemalloc manual).
     unsafe { raw::write(b"prof.active\0", true) }.map_err(|e| format!("failed to activate jemalloc heap profiling: {e}"))
 }
 
-fn is_built() -> bool {
+fn is_available() -> bool {
     // This also succeeds if jemalloc is not the global allocator. Profiles are then empty.
     profiling::prof::read().unwrap_or(false)
 }
@@ -73,7 +73,7 @@ impl Heap {
     /// # Errors
     /// Fails if profiling is unavailable or jemalloc's dump cannot be produced or parsed.
     pub fn now() -> Result<Heap, String> {
-        if !is_built() {
+        if !is_available() {
             return Err(NOT_BUILT.to_owned());
         }
         let failed = |e: std::io::Error| format!("failed to buffer the heap profile in memory: {e}");
@@ -86,89 +86,89 @@ impl Heap {
         let mut text = String::new();
         let mut file = File::from(memory);
         file.rewind().and_then(|()| file.read_to_string(&mut text)).map_err(failed)?;
-        Heap::of(&text).ok_or_else(|| "failed to parse the jemalloc heap profile: unknown format".to_owned())
+        Heap::parse(&text).ok_or_else(|| "failed to parse the jemalloc heap profile: unknown format".to_owned())
     }
 
     /// Parses a jemalloc heap dump. It starts with `heap_v2/INTERVAL`. Each allocation site has a line `@ ADDRESS ...`, followed by per-thread counts. The `t*` line sums all threads as `objects: bytes [objects: bytes]`, first in use and then cumulative.
-    fn of(text: &str) -> Option<Heap> {
+    fn parse(text: &str) -> Option<Heap> {
         let (head, rest) = text.split_once('\n')?;
         let interval = head.strip_prefix("heap_v2/")?.parse().ok()?;
         let rest = rest.split("\nMAPPED_LIBRARIES:").next()?;
-        let place = |text: &str| {
+        let site = |text: &str| {
             let mut lines = text.lines();
             let stack = lines.next()?.split_whitespace();
             let address = |word: &str| usize::from_str_radix(word.strip_prefix("0x")?, 16).ok();
-            let figures = lines.find_map(|line| line.trim().strip_prefix("t*:"))?;
-            let mut numbers = figures.split(|c: char| !c.is_ascii_digit()).filter_map(|word| word.parse::<u64>().ok());
-            let mut amount = || Some(Amount::of(numbers.next()?, numbers.next()?, interval));
-            Some(Place { stack: stack.map(address).collect::<Option<_>>()?, held: amount()?, allocated: amount()? })
+            let totals = lines.find_map(|line| line.trim().strip_prefix("t*:"))?;
+            let mut numbers = totals.split(|c: char| !c.is_ascii_digit()).filter_map(|word| word.parse::<u64>().ok());
+            let mut amount = || Some(Amount::from_samples(numbers.next()?, numbers.next()?, interval));
+            Some(AllocationSite { stack: stack.map(address).collect::<Option<_>>()?, in_use: amount()?, allocated: amount()? })
         };
-        let places = rest.split("\n@ ").skip(1).map(place).collect::<Option<_>>()?;
-        Some(Heap { interval, places })
+        let sites = rest.split("\n@ ").skip(1).map(site).collect::<Option<_>>()?;
+        Some(Heap { interval, sites })
     }
 
     /// Returns the change since `earlier`, without the stacks that did not change. Freed memory is negative.
     #[must_use]
     pub fn since(self, earlier: Heap) -> Heap {
         let mut changes = BTreeMap::<Vec<usize>, [Amount; 2]>::new();
-        for (sign, places) in [(1.0, self.places), (-1.0, earlier.places)] {
-            for Place { stack, held, allocated } in places {
-                for (change, amount) in changes.entry(stack).or_default().iter_mut().zip([held, allocated]) {
+        for (sign, sites) in [(1.0, self.sites), (-1.0, earlier.sites)] {
+            for AllocationSite { stack, in_use, allocated } in sites {
+                for (change, amount) in changes.entry(stack).or_default().iter_mut().zip([in_use, allocated]) {
                     change.objects += sign * amount.objects;
                     change.bytes += sign * amount.bytes;
                 }
             }
         }
         changes.retain(|_, change| *change != [Amount::default(); 2]);
-        let places = changes.into_iter().map(|(stack, [held, allocated])| Place { stack, held, allocated });
-        Heap { interval: self.interval, places: places.collect() }
+        let sites = changes.into_iter().map(|(stack, [in_use, allocated])| AllocationSite { stack, in_use, allocated });
+        Heap { interval: self.interval, sites: sites.collect() }
     }
 
     /// Returns the number of sampled allocation sites.
-    pub fn places(&self) -> usize {
-        self.places.len()
+    pub fn site_count(&self) -> usize {
+        self.sites.len()
     }
 
     /// Converts the samples to a pprof profile.
-    pub fn profile(&self, first: First) -> Profile {
+    pub fn profile(&self, default_type: DefaultSampleType) -> Profile {
         let types = [
             ("alloc_objects", "count"),
             ("alloc_space", "bytes"),
             ("inuse_objects", "count"),
             ("inuse_space", "bytes"),
         ];
-        let shown = if first == First::Held { "inuse_space" } else { "alloc_space" };
+        let type_name = if default_type == DefaultSampleType::InUse { "inuse_space" } else { "alloc_space" };
         let period = i64::try_from(self.interval).unwrap_or(i64::MAX);
-        let mut profile = Profile::new(&types).with_period(("space", "bytes"), period).showing(shown);
+        let mut profile = Profile::new(&types).with_period(("space", "bytes"), period).with_default_type(type_name);
         let mut symbols = Symbols::default();
-        for Place { stack, held, allocated } in &self.places {
+        for AllocationSite { stack, in_use, allocated } in &self.sites {
             let frames: Vec<_> = stack.iter().map(|address| symbols.frame(*address).clone()).collect();
-            let own = frames.iter().take_while(|frame| is_own(&frame.0[0].name)).count();
-            let values = [allocated.objects, allocated.bytes, held.objects, held.bytes].map(|n| n.round() as i64);
-            profile.add(&frames[own..], &values, &[]);
+            let skipped = frames.iter().take_while(|frame| is_allocator_frame(&frame.0[0].name)).count();
+            let values = [allocated.objects, allocated.bytes, in_use.objects, in_use.bytes].map(|n| n.round() as i64);
+            profile.add(&frames[skipped..], &values, &[]);
         }
         profile
     }
 
     /// Formats the samples in the legacy text format for heap profiles, which pprof tools also read.
     pub fn text(&self) -> String {
-        let sum = |amount: fn(&Place) -> Amount| {
-            self.places.iter().map(amount).fold(Amount::default(), |sum, next| Amount {
+        let sum = |amount: fn(&AllocationSite) -> Amount| {
+            self.sites.iter().map(amount).fold(Amount::default(), |sum, next| Amount {
                 objects: sum.objects + next.objects,
                 bytes: sum.bytes + next.bytes,
             })
         };
-        let shown = |held: Amount, allocated: Amount| {
-            format!("{:.0}: {:.0} [{:.0}: {:.0}]", held.objects, held.bytes, allocated.objects, allocated.bytes)
+        let format_amounts = |in_use: Amount, allocated: Amount| {
+            format!("{:.0}: {:.0} [{:.0}: {:.0}]", in_use.objects, in_use.bytes, allocated.objects, allocated.bytes)
         };
         // Declare a sampling interval of 1, because the values are already scaled to estimate all allocations.
         let mut out =
-            format!("heap profile: {} @ heap/1\n", shown(sum(|place| place.held), sum(|place| place.allocated)));
+            format!("heap profile: {} @ heap/1\n", format_amounts(sum(|site| site.in_use), sum(|site| site.allocated)));
         let mut symbols = Symbols::default();
-        for Place { stack, held, allocated } in &self.places {
+        for AllocationSite { stack, in_use, allocated } in &self.sites {
             let addresses: String = stack.iter().map(|address| format!(" {address:#x}")).collect();
             // Writing to a String can't fail.
-            let _ = writeln!(out, "{} @{addresses}", shown(*held, *allocated));
+            let _ = writeln!(out, "{} @{addresses}", format_amounts(*in_use, *allocated));
             for address in stack {
                 for call in &symbols.frame(*address).0 {
                     let _ = writeln!(out, "#\t{address:#x}\t{}\t{}:{}", call.name, call.file, call.line);
@@ -180,13 +180,13 @@ impl Heap {
     }
 }
 
-fn is_own(name: &str) -> bool {
-    OWN.iter().any(|own| name.starts_with(own))
+fn is_allocator_frame(name: &str) -> bool {
+    ALLOCATOR_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 impl Amount {
     /// Scales sampled counts to estimated totals. An allocation of `size = bytes / objects` bytes is sampled with probability `1 - exp(-size / interval)`.
-    fn of(objects: u64, bytes: u64, interval: u64) -> Amount {
+    fn from_samples(objects: u64, bytes: u64, interval: u64) -> Amount {
         if objects == 0 || interval == 0 {
             return Amount::default();
         }
@@ -201,18 +201,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jemallocs_profile_is_read() {
+    fn jemalloc_dump_is_parsed_and_scaled() {
         let text = "heap_v2/524288\n  t*: 3: 1049088 [4: 1573376]\n  t0: 0: 0 [0: 0]\n@ 0x10 0x20\n  \
                     t*: 1: 512 [2: 524800]\n  t0: 1: 512 [2: 524800]\n@ 0x30\n  t*: 2: 1048576 [2: 1048576]\n\n\
                     MAPPED_LIBRARIES:\n@ 55-66 r--p\n";
-        let heap = Heap::of(text).unwrap();
-        assert_eq!((heap.interval, heap.places()), (524_288, 2));
-        assert_eq!(heap.places[0].stack, [0x10, 0x20]);
+        let heap = Heap::parse(text).unwrap();
+        assert_eq!((heap.interval, heap.site_count()), (524_288, 2));
+        assert_eq!(heap.sites[0].stack, [0x10, 0x20]);
         // About one in 1024 allocations of 512 bytes is sampled.
-        assert!((heap.places[0].held.objects - 1024.5).abs() < 0.1, "{heap:?}");
+        assert!((heap.sites[0].in_use.objects - 1024.5).abs() < 0.1, "{heap:?}");
         // About two thirds of 512 KiB allocations are sampled, so two samples stand for about three.
-        assert!((heap.places[1].held.objects - 3.16).abs() < 0.01, "{heap:?}");
-        assert_eq!(Heap::of("heap profile: 1: 2 [1: 2] @ heap/1"), None);
-        assert_eq!(Heap::of("heap_v2/1\n t*: 0: 0 [0: 0]\n@ x\n t*: 1: 1 [1: 1]\n"), None);
+        assert!((heap.sites[1].in_use.objects - 3.16).abs() < 0.01, "{heap:?}");
+        assert_eq!(Heap::parse("heap profile: 1: 2 [1: 2] @ heap/1"), None);
+        assert_eq!(Heap::parse("heap_v2/1\n t*: 0: 0 [0: 0]\n@ x\n t*: 1: 1 [1: 1]\n"), None);
     }
 }

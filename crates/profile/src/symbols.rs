@@ -64,8 +64,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn functions_are_known_by_their_addresses() {
-        let here = functions_are_known_by_their_addresses as fn() as usize;
+    fn addresses_resolve_to_function_names() {
+        let here = addresses_resolve_to_function_names as fn() as usize;
         // Add 1, because the resolver expects a return address, which points after the call.
         let found = function_at(here + 1).unwrap();
         assert!(found.ends_with("addresses_resolve_to_function_names"), "{found}");

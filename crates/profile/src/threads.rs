@@ -29,17 +29,17 @@ pub fn all() -> io::Result<Vec<Thread>> {
         let name = entry?.file_name();
         let Some(id) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
         // Skip threads that have exited since the directory was listed.
-        threads.extend(std::fs::read_to_string(format!("/proc/self/task/{id}/stat")).ok().and_then(|s| of(id, &s)));
+        threads.extend(std::fs::read_to_string(format!("/proc/self/task/{id}/stat")).ok().and_then(|s| parse_stat(id, &s)));
     }
     threads.sort_by_key(|thread| thread.id);
     Ok(threads)
 }
 
 /// Parses a `stat` line such as `12 (a name) S ...`. The name may itself contain parentheses.
-fn of(id: u32, stat: &str) -> Option<Thread> {
+fn parse_stat(id: u32, stat: &str) -> Option<Thread> {
     let (name, rest) = stat.split_once('(')?.1.rsplit_once(')')?;
     let fields: Vec<&str> = rest.split_whitespace().collect();
-    let ticks = |at: usize| fields.get(at).and_then(|field| field.parse::<u64>().ok());
+    let ticks = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok());
     let state = match *fields.first()? {
         "R" => "running",
         "S" => "sleeping",
@@ -62,7 +62,7 @@ pub fn profile(kind: &str, threads: &[Thread]) -> Profile {
 pub fn delta(kind: &str, before: &[Thread], after: &[Thread]) -> Profile {
     let mut profile = Profile::new(&[(kind, "count")])
         .with_period((kind, "count"), 1)
-        .remarking("threads of this process; stack traces are not available");
+        .with_comment("threads of this process; stack traces are not available");
     for (count, threads, others) in [(1, after, before), (-1, before, after)] {
         for thread in threads.iter().filter(|thread| others.iter().all(|other| other.id != thread.id)) {
             let frame = Frame::named(&thread.name, "");
@@ -89,30 +89,30 @@ mod tests {
     use std::sync::mpsc;
 
     #[test]
-    fn every_thread_is_known_by_its_name() {
-        let (go, wait) = mpsc::channel::<()>();
-        let (begun, here) = mpsc::channel();
+    fn threads_are_listed_by_name() {
+        let (release, wait) = mpsc::channel::<()>();
+        let (started_tx, started_rx) = mpsc::channel();
         let thread = std::thread::Builder::new().name("odd) name (R".into());
         let thread = thread.spawn(move || {
-            begun.send(()).unwrap();
+            started_tx.send(()).unwrap();
             wait.recv().unwrap_err();
         });
-        here.recv().unwrap();
+        started_rx.recv().unwrap();
         let found = all().unwrap();
         assert!(found.iter().any(|thread| thread.name == "odd) name (R"), "{found:?}");
-        let said = text("goroutine", &found);
-        assert!(said.starts_with(&format!("goroutine profile: total {}\n", found.len())), "{said}");
-        drop(go);
+        let output = text("goroutine", &found);
+        assert!(output.starts_with(&format!("goroutine profile: total {}\n", found.len())), "{output}");
+        drop(release);
         thread.unwrap().join().unwrap();
     }
 
     #[test]
-    fn what_the_kernel_says_is_read_or_left() {
+    fn stat_lines_are_parsed_or_rejected() {
         let stat = "7 (core) D 1 1 1 0 -1 0 0 0 0 0 150 50 0 0 20 0";
         let core = Thread { id: 7, name: "core".into(), state: "disk sleep", cpu_ms: 2000 };
-        assert_eq!(of(7, stat), Some(core));
+        assert_eq!(parse_stat(7, stat), Some(core));
         for bad in ["", "7 core D", "7 (core)", "7 (core) S 1"] {
-            assert_eq!(of(7, bad), None, "{bad}");
+            assert_eq!(parse_stat(7, bad), None, "{bad}");
         }
     }
 }

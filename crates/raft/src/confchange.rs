@@ -27,7 +27,7 @@ pub enum Transition {
 
 /// A change to one member, as part of a `ConfChangeV2`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Single {
+pub struct ConfChangeSingle {
     /// Whether the member is added, removed or updated.
     pub kind: ConfChangeKind,
     /// The member to change. If 0, the change is ignored.
@@ -40,7 +40,7 @@ pub struct ConfChangeV2 {
     /// Whether and how the change uses joint consensus.
     pub transition: Transition,
     /// The individual changes, applied in order.
-    pub changes: Vec<Single>,
+    pub changes: Vec<ConfChangeSingle>,
     /// Opaque application data.
     pub context: Bytes,
 }
@@ -48,7 +48,7 @@ pub struct ConfChangeV2 {
 impl ConfChangeV2 {
     /// Encodes the change as the payload of a log entry. The default value encodes to zero bytes.
     pub fn encode(&self) -> Vec<u8> {
-        let change = |c: &Single| pb::ConfChangeSingle {
+        let change = |c: &ConfChangeSingle| pb::ConfChangeSingle {
             r#type: Some(c.kind as i32),
             node_id: (c.node_id != 0).then_some(c.node_id),
         };
@@ -72,7 +72,7 @@ impl ConfChangeV2 {
             2 => Transition::JointExplicit,
             other => return Err(Malformed(format!("unknown conf change transition {other}"))),
         };
-        let single = |c: pb::ConfChangeSingle| Ok(Single { kind: kind(c.r#type.unwrap_or(0))?, node_id: c.node_id() });
+        let single = |c: pb::ConfChangeSingle| Ok(ConfChangeSingle { kind: kind(c.r#type.unwrap_or(0))?, node_id: c.node_id() });
         let changes = c.changes.into_iter().map(single).collect::<Result<_, Malformed>>()?;
         Ok(ConfChangeV2 { transition, changes, context: c.context.unwrap_or_default() })
     }
@@ -105,7 +105,7 @@ fn kind(number: i32) -> Result<ConfChangeKind, Malformed> {
 impl From<&ConfChange> for ConfChangeV2 {
     /// Converts a V1 change to a simple V2 change of one member.
     fn from(change: &ConfChange) -> ConfChangeV2 {
-        let single = Single { kind: change.kind, node_id: change.node_id };
+        let single = ConfChangeSingle { kind: change.kind, node_id: change.node_id };
         ConfChangeV2 { transition: Transition::Auto, changes: vec![single], context: change.context.clone() }
     }
 }
@@ -130,7 +130,7 @@ pub struct Changer {
 }
 
 /// The new configuration and its members' progress, or the reason why the change is invalid.
-pub type Changed = Result<(MemberConfig, ProgressMap), String>;
+pub type ChangeResult = Result<(MemberConfig, ProgressMap), String>;
 
 impl Changer {
     /// Creates a changer for the tracker's current configuration. `last_index` is the last index of the log.
@@ -147,7 +147,7 @@ impl Changer {
     ///
     /// # Errors
     /// Fails if the change is invalid for the current configuration.
-    pub fn change(self, change: &ConfChangeV2) -> Changed {
+    pub fn change(self, change: &ConfChangeV2) -> ChangeResult {
         if change.leaves_joint() {
             return self.leave_joint();
         }
@@ -161,16 +161,16 @@ impl Changer {
     ///
     /// # Errors
     /// Fails if the configuration is joint, more than one voter would change, or no voter would remain.
-    pub fn simple(mut self, changes: &[Single]) -> Changed {
+    pub fn simple(mut self, changes: &[ConfChangeSingle]) -> ChangeResult {
         if self.config.is_joint() {
             return Err("can't apply simple config change in joint config".into());
         }
         let before = self.config.voters.incoming.clone();
         self.apply(changes)?;
         let after = &self.config.voters.incoming;
-        let gone = before.iter().filter(|id| !after.contains(*id)).count();
-        let come = after.iter().filter(|id| !before.contains(*id)).count();
-        if gone + come > 1 {
+        let removed = before.iter().filter(|id| !after.contains(*id)).count();
+        let added = after.iter().filter(|id| !before.contains(*id)).count();
+        if removed + added > 1 {
             return Err("more than one voter changed without entering joint config".into());
         }
         self.finish()
@@ -180,7 +180,7 @@ impl Changer {
     ///
     /// # Errors
     /// Fails if the configuration is already joint, has no voters, or would have none.
-    pub fn enter_joint(mut self, auto_leave: bool, changes: &[Single]) -> Changed {
+    pub fn enter_joint(mut self, auto_leave: bool, changes: &[ConfChangeSingle]) -> ChangeResult {
         if self.config.is_joint() {
             return Err("config is already joint".into());
         }
@@ -197,7 +197,7 @@ impl Changer {
     ///
     /// # Errors
     /// Fails if the configuration is not joint.
-    pub fn leave_joint(mut self) -> Changed {
+    pub fn leave_joint(mut self) -> ChangeResult {
         if !self.config.is_joint() {
             return Err("can't leave a non-joint config".into());
         }
@@ -214,7 +214,7 @@ impl Changer {
         self.finish()
     }
 
-    fn apply(&mut self, changes: &[Single]) -> Result<(), String> {
+    fn apply(&mut self, changes: &[ConfChangeSingle]) -> Result<(), String> {
         for change in changes.iter().filter(|c| c.node_id != 0) {
             match change.kind {
                 ConfChangeKind::AddNode => self.make_voter(change.node_id),
@@ -234,7 +234,7 @@ impl Changer {
     fn make_voter(&mut self, id: u64) {
         match self.progress.get_mut(&id) {
             Some(progress) => progress.is_learner = false,
-            None => self.begin(id, false),
+            None => self.init_progress(id, false),
         }
         self.config.learners.remove(&id);
         self.config.learners_next.remove(&id);
@@ -244,7 +244,7 @@ impl Changer {
     /// Adds `id` as a learner or demotes it. An outgoing voter is demoted only when the joint configuration is left.
     fn make_learner(&mut self, id: u64) {
         let Some(mut progress) = self.progress.get(&id).cloned() else {
-            self.begin(id, true);
+            self.init_progress(id, true);
             self.config.learners.insert(id);
             return;
         };
@@ -271,18 +271,18 @@ impl Changer {
     }
 
     /// Creates the progress of a new member. It starts as recently active, so that the next quorum check does not make the leader step down.
-    fn begin(&mut self, id: u64, is_learner: bool) {
+    fn init_progress(&mut self, id: u64, is_learner: bool) {
         let mut progress = Progress::new(self.last_index.max(1), self.inflights.clone(), is_learner);
         progress.recent_active = true;
         self.progress.insert(id, progress);
     }
 
-    fn finish(self) -> Changed {
+    fn finish(self) -> ChangeResult {
         let voters = &self.config.voters;
         for (id, progress) in &self.progress {
-            let learns = self.config.learners.contains(id);
-            assert!(learns || voters.contains(*id), "{id} has progress but is not a member");
-            assert_eq!(learns, progress.is_learner, "member {id} is both voter and learner");
+            let in_learners = self.config.learners.contains(id);
+            assert!(in_learners || voters.contains(*id), "{id} has progress but is not a member");
+            assert_eq!(in_learners, progress.is_learner, "member {id} is both voter and learner");
         }
         let members = voters.ids().into_iter().chain(self.config.learners.iter().copied());
         members.for_each(|id| assert!(self.progress.contains_key(&id), "no progress for member {id}"));
@@ -297,8 +297,8 @@ impl Changer {
 ///
 /// # Errors
 /// Fails if `state` is not a valid configuration.
-pub(crate) fn restore(mut tracker: Tracker, last_index: u64, state: &ConfState) -> Changed {
-    let with = |kind, ids: &[u64]| ids.iter().map(|id| Single { kind, node_id: *id }).collect::<Vec<_>>();
+pub(crate) fn restore(mut tracker: Tracker, last_index: u64, state: &ConfState) -> ChangeResult {
+    let with = |kind, ids: &[u64]| ids.iter().map(|id| ConfChangeSingle { kind, node_id: *id }).collect::<Vec<_>>();
     let mut incoming = with(ConfChangeKind::RemoveNode, &state.voters_outgoing);
     incoming.extend(with(ConfChangeKind::AddNode, &state.voters));
     incoming.extend(with(ConfChangeKind::AddLearnerNode, &state.learners));

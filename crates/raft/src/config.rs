@@ -90,7 +90,7 @@ impl Default for Config {
 
 impl Config {
     pub(crate) fn validate(&self) -> Result<(), String> {
-        let fault = if self.id == 0 || self.id >= LOCAL_APPLY_THREAD {
+        let reason = if self.id == 0 || self.id >= LOCAL_APPLY_THREAD {
             "id must not be 0 or the ID of a local storage thread"
         } else if self.heartbeat_tick == 0 || self.election_tick <= self.heartbeat_tick {
             "heartbeat tick must be greater than 0, and election tick must be greater than heartbeat tick"
@@ -101,7 +101,7 @@ impl Config {
         } else {
             return Ok(());
         };
-        Err(fault.into())
+        Err(reason.into())
     }
 
     pub(crate) fn max_applying_bytes(&self) -> u64 {

@@ -3,7 +3,7 @@
 //! With PreVote, a node increments its term only after a quorum indicates that it would win. A candidate's own vote, like any other, counts only once it is durable.
 
 use crate::config::{Error, Role};
-use crate::logging::note;
+use crate::logging::emit;
 use crate::quorum::VoteResult;
 use crate::state::Raft;
 use crate::step::CAMPAIGN_TRANSFER;
@@ -26,17 +26,17 @@ pub(crate) enum Campaign {
 impl Raft {
     /// Starts an election, with a PreVote phase if that is enabled.
     pub fn hup(&mut self) {
-        self.stand(if self.config.pre_vote { Campaign::PreVote } else { Campaign::Vote });
+        self.maybe_campaign(if self.config.pre_vote { Campaign::PreVote } else { Campaign::Vote });
     }
 
     /// Starts an election unless this node is the leader, is not promotable, or has committed but unapplied conf changes. In the last case it would count votes with an outdated configuration.
-    pub fn stand(&mut self, campaign: Campaign) {
+    pub fn maybe_campaign(&mut self, campaign: Campaign) {
         if self.role == Role::Leader {
-            note!(self.logs, Debug, "{:x} ignoring MsgHup because already leader", self.id);
+            emit!(self.logs, Debug, "{:x} ignoring MsgHup because already leader", self.id);
         } else if !self.promotable() {
-            note!(self.logs, Warn, "{:x} is unpromotable and can not campaign", self.id);
+            emit!(self.logs, Warn, "{:x} is unpromotable and can not campaign", self.id);
         } else if self.has_unapplied_conf_change() {
-            note!(
+            emit!(
                 self.logs,
                 Warn,
                 "{:x} cannot campaign at term {} since there are still pending configuration changes to apply",
@@ -44,7 +44,7 @@ impl Raft {
                 self.term
             );
         } else {
-            note!(self.logs, Info, "{:x} is starting a new election at term {}", self.id, self.term);
+            emit!(self.logs, Info, "{:x} is starting a new election at term {}", self.id, self.term);
             self.campaign(campaign);
         }
     }
@@ -63,7 +63,7 @@ impl Raft {
     }
 
     fn campaign(&mut self, campaign: Campaign) {
-        let (ask, answer, term) = match campaign {
+        let (request_kind, response_kind, term) = match campaign {
             Campaign::PreVote => {
                 self.become_pre_candidate();
                 (MessageType::MsgPreVote, MessageType::MsgPreVoteResp, self.term + 1)
@@ -77,19 +77,19 @@ impl Raft {
         let context = if campaign == Campaign::Transfer { CAMPAIGN_TRANSFER } else { b"" };
         for to in self.tracker.config.voters.ids() {
             if to == self.id {
-                self.send(Message { kind: answer, to, term, ..Message::default() });
+                self.send(Message { kind: response_kind, to, term, ..Message::default() });
                 continue;
             }
-            note!(
+            emit!(
                 self.logs,
                 Info,
                 "{:x} [logterm: {log_term}, index: {index}] sent {} request to {to:x} at term {}",
                 self.id,
-                ask.as_str_name(),
+                request_kind.as_str_name(),
                 self.term
             );
             let context = Bytes::from_static(context);
-            self.send(Message { kind: ask, to, term, index, log_term, context, ..Message::default() });
+            self.send(Message { kind: request_kind, to, term, index, log_term, context, ..Message::default() });
         }
     }
 
@@ -99,7 +99,7 @@ impl Raft {
         self.tracker.reset_votes();
         self.leader = 0;
         self.role = Role::PreCandidate;
-        note!(self.logs, Info, "{:x} became pre-candidate at term {}", self.id, self.term);
+        emit!(self.logs, Info, "{:x} became pre-candidate at term {}", self.id, self.term);
     }
 
     fn become_candidate(&mut self) {
@@ -107,7 +107,7 @@ impl Raft {
         self.reset(self.term + 1);
         self.vote = self.id;
         self.role = Role::Candidate;
-        note!(self.logs, Info, "{:x} became candidate at term {}", self.id, self.term);
+        emit!(self.logs, Info, "{:x} became candidate at term {}", self.id, self.term);
     }
 
     fn become_leader(&mut self) {
@@ -122,27 +122,27 @@ impl Raft {
         // Conservatively assume that any existing entry may be an unapplied conf change.
         self.pending_conf_index = self.log.last_index();
         assert!(self.append(vec![Entry::default()]), "empty entry was dropped");
-        note!(self.logs, Info, "{:x} became leader at term {}", self.id, self.term);
+        emit!(self.logs, Info, "{:x} became leader at term {}", self.id, self.term);
     }
 
     /// Handles a `MsgVote` or `MsgPreVote` whose term is at least the current term.
     ///
     /// Learners also vote, because the candidate may learn of their promotion before they do.
-    pub fn vote_on(&mut self, m: &Message) {
-        let (pre, answer) = match m.kind {
+    pub fn handle_vote_request(&mut self, m: &Message) {
+        let (is_pre_vote, response_kind) = match m.kind {
             MessageType::MsgPreVote => (true, MessageType::MsgPreVoteResp),
             _ => (false, MessageType::MsgVoteResp),
         };
-        let free = failpoint::mutant!("voteTwice")
+        let can_vote = failpoint::mutant!("voteTwice")
             || self.vote == m.from
             || (self.vote == 0 && self.leader == 0)
-            || (pre && m.term > self.term);
-        let granted = free && self.log.is_up_to_date(m.index, m.log_term);
-        note!(
+            || (is_pre_vote && m.term > self.term);
+        let granted = can_vote && self.log.is_up_to_date(m.index, m.log_term);
+        emit!(
             self.logs,
             Info,
             "{} {} {} {} {:x} [logterm: {}, index: {}] at term {}",
-            self.place_and_vote(),
+            self.describe_log_and_vote(),
             if granted { "cast" } else { "rejected" },
             m.kind.as_str_name(),
             if granted { "for" } else { "from" },
@@ -153,8 +153,8 @@ impl Raft {
         );
         // A granted vote carries the request's term, which for a pre-vote differs from the local term. A rejection carries the local term.
         let term = if granted { m.term } else { self.term };
-        self.send(Message { kind: answer, to: m.from, term, reject: !granted, ..Message::default() });
-        if granted && !pre {
+        self.send(Message { kind: response_kind, to: m.from, term, reject: !granted, ..Message::default() });
+        if granted && !is_pre_vote {
             self.election_elapsed = 0;
             self.vote = m.from;
         }
@@ -162,10 +162,10 @@ impl Raft {
 
     pub fn step_candidate(&mut self, m: Message) -> Result<(), Error> {
         use MessageType as T;
-        let awaited = if self.role == Role::PreCandidate { T::MsgPreVoteResp } else { T::MsgVoteResp };
+        let expected_kind = if self.role == Role::PreCandidate { T::MsgPreVoteResp } else { T::MsgVoteResp };
         match m.kind {
             T::MsgProp => {
-                note!(self.logs, Info, "{:x} no leader at term {}; dropping proposal", self.id, self.term);
+                emit!(self.logs, Info, "{:x} no leader at term {}; dropping proposal", self.id, self.term);
                 return Err(Error::ProposalDropped);
             }
             // Another node has already won this term.
@@ -173,8 +173,8 @@ impl Raft {
                 self.become_follower(m.term, m.from);
                 return self.step_follower(m);
             }
-            kind if kind == awaited => self.count_vote(&m),
-            T::MsgTimeoutNow => note!(
+            kind if kind == expected_kind => self.count_vote(&m),
+            T::MsgTimeoutNow => emit!(
                 self.logs,
                 Debug,
                 "{:x} [term {} state State{:?}] ignored MsgTimeoutNow from {:x}",
@@ -190,7 +190,7 @@ impl Raft {
 
     fn count_vote(&mut self, m: &Message) {
         let name = m.kind.as_str_name();
-        note!(
+        emit!(
             self.logs,
             Info,
             "{:x} received {name}{} from {:x} at term {}",
@@ -201,7 +201,7 @@ impl Raft {
         );
         self.tracker.record_vote(m.from, !m.reject);
         let (granted, rejected, result) = self.tracker.tally_votes();
-        note!(self.logs, Info, "{:x} has received {granted} {name} votes and {rejected} vote rejections", self.id);
+        emit!(self.logs, Info, "{:x} has received {granted} {name} votes and {rejected} vote rejections", self.id);
         match result {
             VoteResult::Won if self.role == Role::PreCandidate => self.campaign(Campaign::Vote),
             // The other votes alone may form a quorum, but wait until this node's own term and vote are durable. Otherwise it could crash and win the same term again with a different log.

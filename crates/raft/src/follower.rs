@@ -5,7 +5,7 @@
 use crate::confchange;
 use crate::config::{Error, ReadOnlyOption, ReadState, Role};
 use crate::election::Campaign;
-use crate::logging::note;
+use crate::logging::emit;
 use crate::state::Raft;
 use crate::tracker::Tracker;
 use api::raft::{Message, MessageType, Snapshot};
@@ -27,7 +27,7 @@ impl Raft {
             T::MsgTransferLeader => self.forward(m, "leader transfer"),
             T::MsgReadIndex => self.forward(m, "index reading"),
             T::MsgTimeoutNow => {
-                note!(
+                emit!(
                     self.logs,
                     Info,
                     "{:x} [term {}] received MsgTimeoutNow from {:x} and starts an election to get leadership.",
@@ -36,7 +36,7 @@ impl Raft {
                     m.from
                 );
                 // Skip PreVote, because the leader itself requested this election.
-                self.stand(Campaign::Transfer);
+                self.maybe_campaign(Campaign::Transfer);
             }
             T::MsgReadIndexResp => {
                 let request_ctx = m.entries.into_iter().next().map(|e| e.data).unwrap_or_default();
@@ -49,11 +49,11 @@ impl Raft {
 
     fn forward_proposal(&mut self, m: Message) -> Result<(), Error> {
         if self.leader == 0 {
-            note!(self.logs, Info, "{:x} no leader at term {}; dropping proposal", self.id, self.term);
+            emit!(self.logs, Info, "{:x} no leader at term {}; dropping proposal", self.id, self.term);
             return Err(Error::ProposalDropped);
         }
         if self.config.disable_proposal_forwarding {
-            note!(
+            emit!(
                 self.logs,
                 Info,
                 "{:x} not forwarding to leader {:x} at term {}; dropping proposal",
@@ -67,9 +67,9 @@ impl Raft {
         Ok(())
     }
 
-    fn forward(&mut self, m: Message, what: &str) {
+    fn forward(&mut self, m: Message, description: &str) {
         if self.leader == 0 {
-            note!(self.logs, Info, "{:x} no leader at term {}; dropping {what} msg", self.id, self.term);
+            emit!(self.logs, Info, "{:x} no leader at term {}; dropping {description} msg", self.id, self.term);
             return;
         }
         self.send(Message { to: self.leader, ..m });
@@ -82,9 +82,9 @@ impl Raft {
         }
         if self.config.read_only == ReadOnlyOption::LeaseBased {
             // Lease-based reads are safe only if followers do not vote during the leader lease.
-            note!(self.logs, Error, "ignoring MsgForgetLeader due to ReadOnlyLeaseBased");
+            emit!(self.logs, Error, "ignoring MsgForgetLeader due to ReadOnlyLeaseBased");
         } else if self.leader != 0 {
-            note!(self.logs, Info, "{:x} forgetting leader {:x} at term {}", self.id, self.leader, self.term);
+            emit!(self.logs, Info, "{:x} forgetting leader {:x} at term {}", self.id, self.leader, self.term);
             self.leader = 0;
         }
     }
@@ -105,7 +105,7 @@ impl Raft {
             self.acknowledge(m.from, last_new);
             return;
         }
-        note!(
+        emit!(
             self.logs,
             Debug,
             "{:x} [logterm: {}, index: {}] rejected MsgApp [logterm: {}, index: {}] from {:x}",
@@ -135,7 +135,7 @@ impl Raft {
             self.log.commit_to(m.commit);
         } else {
             // The leader believes that this node has entries that it lacks, so the node must have lost its log. Only log an error: committing the local entries would be unsafe, and a message must not cause a panic.
-            note!(
+            emit!(
                 self.logs,
                 Error,
                 "tocommit({}) is out of range [lastIndex({})]. Was the raft log corrupted, truncated, or lost?",
@@ -151,7 +151,7 @@ impl Raft {
         let Some(snapshot) = m.snapshot else { return };
         let (index, term) = (snapshot.metadata.index, snapshot.metadata.term);
         let restored = self.restore(snapshot);
-        note!(
+        emit!(
             self.logs,
             Info,
             "{:x} [commit: {}] {} snapshot [index: {index}, term: {term}]",
@@ -172,7 +172,7 @@ impl Raft {
         let state = &snapshot.metadata.conf_state;
         let mut members = state.voters.iter().chain(&state.learners).chain(&state.voters_outgoing);
         if !members.any(|id| *id == self.id) {
-            note!(
+            emit!(
                 self.logs,
                 Warn,
                 "{:x} attempted to restore snapshot but it is not in the ConfState {state:?}; should never happen",
@@ -181,27 +181,27 @@ impl Raft {
             return false;
         }
         if self.log.term(index) == Some(term) {
-            note!(
+            emit!(
                 self.logs,
                 Info,
                 "{} fast-forwarded commit to snapshot [index: {index}, term: {term}]",
-                self.place_and_commit()
+                self.describe_log_and_commit()
             );
             self.log.commit_to(index);
             return false;
         }
         let tracker = Tracker::new(self.config.max_inflight_msgs, self.config.max_inflight_bytes);
         let Ok(changed) = confchange::restore(tracker, index, state) else {
-            note!(self.logs, Error, "{:x} can't restore a snapshot with the ConfState {state:?}", self.id);
+            emit!(self.logs, Error, "{:x} can't restore a snapshot with the ConfState {state:?}", self.id);
             return false;
         };
         self.log.restore(snapshot, &mut self.logs);
-        self.switch_to(changed);
-        note!(self.logs, Info, "{} restored snapshot [index: {index}, term: {term}]", self.place_and_commit());
+        self.switch_to_config(changed);
+        emit!(self.logs, Info, "{} restored snapshot [index: {index}, term: {term}]", self.describe_log_and_commit());
         true
     }
 
-    fn place_and_commit(&self) -> String {
+    fn describe_log_and_commit(&self) -> String {
         let (commit, index, term) = (self.log.committed, self.log.last_index(), self.log.last_term());
         format!("{:x} [commit: {commit}, lastindex: {index}, lastterm: {term}]", self.id)
     }

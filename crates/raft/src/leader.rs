@@ -4,7 +4,7 @@
 
 use crate::confchange::ConfChangeV2;
 use crate::config::{Error, ReadOnlyOption, ReadState, Role};
-use crate::logging::note;
+use crate::logging::emit;
 use crate::read_only::READS_WAITING_MAX;
 use crate::state::Raft;
 use api::raft::{ConfChange, Entry, EntryKind, Message, MessageType};
@@ -18,7 +18,7 @@ impl Raft {
             T::MsgReadIndex => self.read_index(m),
             T::MsgAppResp | T::MsgHeartbeatResp | T::MsgSnapStatus | T::MsgUnreachable | T::MsgTransferLeader => {
                 if !self.tracker.progress.contains_key(&m.from) {
-                    note!(self.logs, Debug, "{:x} no progress available for {:x}", self.id, m.from);
+                    emit!(self.logs, Debug, "{:x} no progress available for {:x}", self.id, m.from);
                     return Ok(());
                 }
                 match m.kind {
@@ -38,7 +38,7 @@ impl Raft {
     /// Steps down unless a quorum has been active since the last check.
     pub fn check_quorum(&mut self) {
         if !self.tracker.quorum_active() {
-            note!(self.logs, Warn, "{:x} stepped down to follower since quorum is not active", self.id);
+            emit!(self.logs, Warn, "{:x} stepped down to follower since quorum is not active", self.id);
             self.become_follower(self.term, 0);
         }
         let own = self.id;
@@ -56,7 +56,7 @@ impl Raft {
             return Err(Error::ProposalDropped);
         }
         if self.transferee != 0 {
-            note!(
+            emit!(
                 self.logs,
                 Debug,
                 "{:x} [term {}] transfer leadership to {:x} is in progress; dropping proposal",
@@ -83,12 +83,12 @@ impl Raft {
         let changes: Vec<_> = entries.iter().map(conf_change).collect::<Result<_, _>>()?;
         for (index, (entry, change)) in (self.log.last_index() + 1..).zip(entries.iter_mut().zip(changes)) {
             let Some(change) = change else { continue };
-            match self.conf_change_fault(&change) {
-                Some(fault) if !self.config.disable_conf_change_validation => {
-                    note!(
+            match self.conf_change_rejection(&change) {
+                Some(reason) if !self.config.disable_conf_change_validation => {
+                    emit!(
                         self.logs,
                         Info,
-                        "{:x} ignoring conf change {change} at config {}: {fault}",
+                        "{:x} ignoring conf change {change} at config {}: {reason}",
                         self.id,
                         self.tracker.config
                     );
@@ -103,7 +103,7 @@ impl Raft {
     /// Returns the reason why `change` cannot be appended now, if any.
     ///
     /// Only one change may be pending at a time, because each is validated against the applied configuration.
-    fn conf_change_fault(&self, change: &ConfChangeV2) -> Option<String> {
+    fn conf_change_rejection(&self, change: &ConfChangeV2) -> Option<String> {
         let joint = self.tracker.config.is_joint();
         if self.pending_conf_index > self.log.applied {
             let (index, applied) = (self.pending_conf_index, self.log.applied);
@@ -124,14 +124,14 @@ impl Raft {
         }
         let leave = Entry { kind: EntryKind::ConfChangeV2, ..Entry::default() };
         match self.propose(vec![leave]) {
-            Ok(()) => note!(
+            Ok(()) => emit!(
                 self.logs,
                 Info,
                 "initiating automatic transition out of joint configuration {}",
                 self.tracker.config
             ),
             // The proposal is retried when the next entry is applied.
-            Err(e) => note!(
+            Err(e) => emit!(
                 self.logs,
                 Debug,
                 "not initiating automatic transition out of joint configuration {}: {e}",
@@ -141,7 +141,7 @@ impl Raft {
     }
 
     fn read_index(&mut self, m: Message) {
-        if self.take_read(m) {
+        if self.accept_read(m) {
             self.broadcast_heartbeat();
         }
     }
@@ -149,7 +149,7 @@ impl Raft {
     /// Handles a ReadIndex request, and returns whether a heartbeat round is needed to confirm it.
     ///
     /// Reads wait until the leader has committed an entry in its term, because its commit index may be stale until then. This also applies to a sole voter, which may have restarted with an outdated commit index.
-    fn take_read(&mut self, m: Message) -> bool {
+    fn accept_read(&mut self, m: Message) -> bool {
         if !self.committed_in_term() && !failpoint::mutant!("readBeforeFirstCommit") {
             if self.early_reads.len() < READS_WAITING_MAX {
                 self.early_reads.push(m);
@@ -157,9 +157,9 @@ impl Raft {
             return false;
         }
         // A removed leader still needs confirmation, even if only one voter remains.
-        let alone = self.tracker.decides_alone(self.id) || failpoint::mutant!("readWithoutQuorum");
-        if alone || self.config.read_only == ReadOnlyOption::LeaseBased {
-            self.answer_read(self.log.committed, m);
+        let sole_voter = self.tracker.is_sole_voter(self.id) || failpoint::mutant!("readWithoutQuorum");
+        if sole_voter || self.config.read_only == ReadOnlyOption::LeaseBased {
+            self.respond_to_read(self.log.committed, m);
             return false;
         }
         self.read_only.add(self.id, self.log.committed, m)
@@ -169,7 +169,7 @@ impl Raft {
     pub fn release_early_reads(&mut self) {
         let mut unconfirmed = false;
         for m in std::mem::take(&mut self.early_reads) {
-            unconfirmed |= self.take_read(m);
+            unconfirmed |= self.accept_read(m);
         }
         if unconfirmed {
             self.broadcast_heartbeat();
@@ -177,7 +177,7 @@ impl Raft {
     }
 
     /// Returns the read index to the requester, which is either the local application or a follower.
-    fn answer_read(&mut self, index: u64, request: Message) {
+    fn respond_to_read(&mut self, index: u64, request: Message) {
         if request.from == 0 || request.from == self.id {
             let request_ctx = request.entries.into_iter().next().map(|e| e.data).unwrap_or_default();
             self.read_states.push(ReadState { index, request_ctx });
@@ -189,7 +189,7 @@ impl Raft {
 
     pub fn broadcast_heartbeat(&mut self) {
         let context = self.read_only.heartbeat_context();
-        for to in self.tracker.others(self.id) {
+        for to in self.tracker.peers(self.id) {
             self.send_heartbeat(to, context.clone());
         }
     }
@@ -216,7 +216,7 @@ impl Raft {
             return;
         }
         for (index, request) in self.read_only.confirm(m.from, &m.context, &self.tracker.config.voters) {
-            self.answer_read(index, request);
+            self.respond_to_read(index, request);
         }
     }
 
@@ -224,13 +224,13 @@ impl Raft {
     fn transfer_to(&mut self, to: u64) {
         let Some(progress) = self.tracker.progress.get(&to) else { return };
         if progress.is_learner {
-            note!(self.logs, Debug, "{:x} is learner. Ignored transferring leadership", self.id);
+            emit!(self.logs, Debug, "{:x} is learner. Ignored transferring leadership", self.id);
             return;
         }
         let caught_up = progress.match_index == self.log.last_index();
         let (id, term) = (self.id, self.term);
         if self.transferee == to {
-            note!(
+            emit!(
                 self.logs,
                 Info,
                 "{id:x} [term {term}] transfer leadership to {to:x} is in progress, ignores request to same node {to:x}"
@@ -238,7 +238,7 @@ impl Raft {
             return;
         }
         if self.transferee != 0 {
-            note!(
+            emit!(
                 self.logs,
                 Info,
                 "{id:x} [term {term}] abort previous transferring leadership to {:x}",
@@ -247,15 +247,15 @@ impl Raft {
             self.transferee = 0;
         }
         if to == id {
-            note!(self.logs, Debug, "{id:x} is already leader. Ignored transferring leadership to self");
+            emit!(self.logs, Debug, "{id:x} is already leader. Ignored transferring leadership to self");
             return;
         }
-        note!(self.logs, Info, "{id:x} [term {term}] starts to transfer leadership to {to:x}");
+        emit!(self.logs, Info, "{id:x} [term {term}] starts to transfer leadership to {to:x}");
         self.election_elapsed = 0;
         self.transferee = to;
         if caught_up {
             self.send_timeout_now(to);
-            note!(
+            emit!(
                 self.logs,
                 Info,
                 "{id:x} sends MsgTimeoutNow to {to:x} immediately as {to:x} already has up-to-date log"

@@ -6,7 +6,7 @@
 //! Committed entries never change. With asynchronous storage writes, an entry is applied only when it is committed **and** locally durable. The total size of the entries being applied exceeds its limit by at most one entry.
 
 use crate::MemoryStorage;
-use crate::logging::{Logs, note};
+use crate::logging::{LogBuffer, emit};
 use crate::unstable::Unstable;
 use api::raft::{Entry, Snapshot};
 use std::collections::VecDeque;
@@ -37,7 +37,7 @@ pub(crate) struct Log {
 }
 
 /// Returns the total size of the entries' data, in bytes.
-pub(crate) fn payload(entries: &[Entry]) -> u64 {
+pub(crate) fn payload_size(entries: &[Entry]) -> u64 {
     entries.iter().map(|e| e.data.len() as u64).sum()
 }
 
@@ -129,7 +129,7 @@ impl Log {
     ///
     /// # Panics
     /// Panics if `index` is below the commit index. The caller must handle that case.
-    pub fn maybe_append(&mut self, index: u64, term: u64, entries: Vec<Entry>, logs: &mut Logs) -> Option<u64> {
+    pub fn maybe_append(&mut self, index: u64, term: u64, entries: Vec<Entry>, logs: &mut LogBuffer) -> Option<u64> {
         assert!(index >= self.committed, "appending after index {index} would overwrite committed entries");
         if !self.matches(index, term) {
             return None;
@@ -143,10 +143,10 @@ impl Log {
     }
 
     /// Returns the index of the first of `entries` that is missing from the log or has a different term there.
-    fn find_conflict(&self, entries: &[Entry], logs: &mut Logs) -> Option<u64> {
+    fn find_conflict(&self, entries: &[Entry], logs: &mut LogBuffer) -> Option<u64> {
         let entry = entries.iter().find(|e| !self.matches(e.index, e.term))?;
         if entry.index <= self.last_index() {
-            note!(
+            emit!(
                 logs,
                 Info,
                 "found conflict at index {} [existing term: {}, conflicting term: {}]",
@@ -166,7 +166,7 @@ impl Log {
         while at > 0 {
             match self.term(at) {
                 None => return (at, 0),
-                Some(own) if own <= term => return (at, own),
+                Some(local_term) if local_term <= term => return (at, local_term),
                 Some(_) => at -= 1,
             }
         }
@@ -177,7 +177,7 @@ impl Log {
     ///
     /// # Panics
     /// Panics if this would overwrite a committed entry or leave a gap.
-    pub fn append(&mut self, entries: Vec<Entry>, logs: &mut Logs) {
+    pub fn append(&mut self, entries: Vec<Entry>, logs: &mut LogBuffer) {
         let Some(first) = entries.first() else { return };
         assert!(first.index > self.committed, "cannot overwrite entry {}: the commit index is {}", first.index, self.committed);
         self.unstable.truncate_and_append(entries, logs);
@@ -196,18 +196,18 @@ impl Log {
 
     /// Commits `index`, which a quorum has stored, if its entry is from `term`. Returns whether the commit index advanced. Entries from older terms are committed only indirectly (Raft paper, section 5.4.2).
     pub fn maybe_commit(&mut self, index: u64, term: u64) -> bool {
-        let counts = self.matches(index, term) || failpoint::mutant!("commitOlderTerms");
-        let news = index > self.committed && counts;
-        if news {
+        let is_current_term = self.matches(index, term) || failpoint::mutant!("commitOlderTerms");
+        let advanced = index > self.committed && is_current_term;
+        if advanced {
             self.commit_to(index);
         }
-        news
+        advanced
     }
 
     /// Replaces the log with a leader's raft snapshot and commits up to its index.
-    pub fn restore(&mut self, snapshot: Snapshot, logs: &mut Logs) {
+    pub fn restore(&mut self, snapshot: Snapshot, logs: &mut LogBuffer) {
         let (index, term) = (snapshot.metadata.index, snapshot.metadata.term);
-        note!(
+        emit!(
             logs,
             Info,
             "log [committed={}, applied={}, applying={}, unstable.offset={}, unstable.offsetInProgress={}, \
@@ -225,7 +225,7 @@ impl Log {
     }
 
     /// Marks as durable the entries up to the `(index, term)` in `entries`, and the raft snapshot at index `snapshot`.
-    pub fn stored(&mut self, entries: Option<(u64, u64)>, snapshot: Option<u64>, logs: &mut Logs) {
+    pub fn mark_stable(&mut self, entries: Option<(u64, u64)>, snapshot: Option<u64>, logs: &mut LogBuffer) {
         if let Some(index) = snapshot {
             self.unstable.stable_snapshot_to(index, &mut self.storage);
         }
@@ -235,7 +235,7 @@ impl Log {
     }
 
     /// Returns the highest index that may be applied. `durable_only` excludes unstable entries.
-    fn appliable(&self, durable_only: bool) -> u64 {
+    fn max_appliable_index(&self, durable_only: bool) -> u64 {
         match durable_only {
             true => self.committed.min(self.unstable.offset - 1),
             false => self.committed,
@@ -244,7 +244,7 @@ impl Log {
 
     pub fn has_committed(&self, durable_only: bool) -> bool {
         // A pending raft snapshot is applied when it is stored, which must happen before any later entry is applied.
-        !self.apply_paused && self.unstable.snapshot().is_none() && self.applying < self.appliable(durable_only)
+        !self.apply_paused && self.unstable.snapshot().is_none() && self.applying < self.max_appliable_index(durable_only)
     }
 
     /// Returns the next committed entries, up to the size limit, and marks them as being applied.
@@ -252,12 +252,12 @@ impl Log {
         if !self.has_committed(durable_only) {
             return Vec::new();
         }
-        let high = self.appliable(durable_only);
-        let room = self.applying_bytes_max - self.applying_bytes;
-        let (entries, bytes) = self.entries_and_size(self.applying + 1, high + 1, room).unwrap_or_default();
+        let high = self.max_appliable_index(durable_only);
+        let budget = self.applying_bytes_max - self.applying_bytes;
+        let (entries, bytes) = self.entries_and_size(self.applying + 1, high + 1, budget).unwrap_or_default();
         let last_index = entries.last().map_or(0, |e| e.index);
         assert!(last_index > self.applying, "committed entries after index {} are missing from the log", self.applying);
-        self.in_apply.push_back(Applying { last_index, bytes, payload: payload(&entries) });
+        self.in_apply.push_back(Applying { last_index, bytes, payload: payload_size(&entries) });
         self.applying = last_index;
         self.applying_bytes += bytes;
         self.apply_paused = self.applying_bytes >= self.applying_bytes_max || last_index < high;
@@ -273,11 +273,11 @@ impl Log {
         self.applied = self.applied.max(index);
         self.applying = self.applying.max(index);
         let mut data = 0;
-        while let Some(part) = self.in_apply.front()
-            && part.last_index <= index
+        while let Some(batch) = self.in_apply.front()
+            && batch.last_index <= index
         {
-            self.applying_bytes -= part.bytes;
-            data += part.payload;
+            self.applying_bytes -= batch.bytes;
+            data += batch.payload;
             self.in_apply.pop_front();
         }
         self.apply_paused = self.applying_bytes >= self.applying_bytes_max;

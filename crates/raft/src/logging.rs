@@ -23,17 +23,17 @@ const LOG_LINES_MAX: usize = 10_000;
 
 /// Log lines that the application has not fetched yet.
 #[derive(Debug, Default)]
-pub(crate) struct Logs {
+pub(crate) struct LogBuffer {
     level: Option<LogLevel>,
     lines: Vec<LogLine>,
 }
 
-impl Logs {
-    pub fn new(level: Option<LogLevel>) -> Logs {
-        Logs { level, lines: Vec::new() }
+impl LogBuffer {
+    pub fn new(level: Option<LogLevel>) -> LogBuffer {
+        LogBuffer { level, lines: Vec::new() }
     }
 
-    pub fn wants(&self, level: LogLevel) -> bool {
+    pub fn is_enabled(&self, level: LogLevel) -> bool {
         self.level.is_some_and(|least| level >= least) && self.lines.len() < LOG_LINES_MAX
     }
 
@@ -47,12 +47,12 @@ impl Logs {
 }
 
 /// Buffers a log message, formatting it only if its level is enabled: `emit!(logs, Info, "...")`.
-macro_rules! note {
+macro_rules! emit {
     ($logs:expr, $level:ident, $($arg:tt)*) => {
-        if $logs.wants($crate::logging::LogLevel::$level) {
+        if $logs.is_enabled($crate::logging::LogLevel::$level) {
             let text = format!($($arg)*);
             $logs.push($crate::logging::LogLevel::$level, text);
         }
     };
 }
-pub(crate) use note;
+pub(crate) use emit;

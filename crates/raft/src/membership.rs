@@ -2,7 +2,7 @@
 
 use crate::confchange::{Changer, ConfChangeV2};
 use crate::config::Role;
-use crate::logging::note;
+use crate::logging::emit;
 use crate::state::Raft;
 use crate::tracker::{MemberConfig, ProgressMap};
 use api::raft::ConfState;
@@ -14,14 +14,14 @@ impl Raft {
     /// Fails without effect if the change is invalid. The application should have rejected it before proposing it.
     pub fn apply_conf_change(&mut self, change: &ConfChangeV2) -> Result<ConfState, String> {
         let changed = Changer::new(&self.tracker, self.log.last_index()).change(change)?;
-        Ok(self.switch_to(changed))
+        Ok(self.switch_to_config(changed))
     }
 
     /// Activates a configuration. A leader then rechecks the commit index, because the quorum may have shrunk, and starts replicating to new members.
-    pub fn switch_to(&mut self, (config, progress): (MemberConfig, ProgressMap)) -> ConfState {
+    pub fn switch_to_config(&mut self, (config, progress): (MemberConfig, ProgressMap)) -> ConfState {
         self.tracker.config = config;
         self.tracker.progress = progress;
-        note!(self.logs, Info, "{:x} switched to configuration {}", self.id, self.tracker.config);
+        emit!(self.logs, Info, "{:x} switched to configuration {}", self.id, self.tracker.config);
         let state = self.tracker.config.conf_state();
         if self.role != Role::Leader {
             return state;
@@ -40,7 +40,7 @@ impl Raft {
             self.release_early_reads();
             self.broadcast_append();
         } else {
-            for to in self.tracker.others(self.id) {
+            for to in self.tracker.peers(self.id) {
                 self.maybe_send_append(to, false);
             }
         }

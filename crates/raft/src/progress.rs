@@ -80,7 +80,7 @@ impl Progress {
             ProgressState::Probe | ProgressState::Replicate => 0,
         };
         self.reset_state(ProgressState::Probe);
-        self.go_back_to(sent_snapshot.max(self.match_index) + 1);
+        self.rewind_to(sent_snapshot.max(self.match_index) + 1);
     }
 
     /// Switches to the `Replicate` state, starting after `match_index`.
@@ -97,7 +97,7 @@ impl Progress {
         self.sent_commit = index;
     }
 
-    fn go_back_to(&mut self, next: u64) {
+    fn rewind_to(&mut self, next: u64) {
         self.next = next;
         self.sent_commit = self.sent_commit.min(next - 1);
     }
@@ -142,13 +142,13 @@ impl Progress {
             if rejected <= self.match_index {
                 return false;
             }
-            self.go_back_to(self.match_index + 1);
+            self.rewind_to(self.match_index + 1);
             return true;
         }
         if self.next - 1 != rejected {
             return false;
         }
-        self.go_back_to(rejected.min(hint.saturating_add(1)).max(self.match_index + 1));
+        self.rewind_to(rejected.min(hint.saturating_add(1)).max(self.match_index + 1));
         self.paused = false;
         true
     }

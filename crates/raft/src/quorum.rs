@@ -22,7 +22,7 @@ pub struct MajorityConfig {
 }
 
 /// Maximum number of voters for which the commit index is computed without heap allocation.
-const SMALL: usize = 7;
+const INLINE_VOTERS: usize = 7;
 
 impl MajorityConfig {
     /// Returns whether there are no voters.
@@ -68,8 +68,8 @@ impl MajorityConfig {
         let (mut small, mut large);
         let acks: &mut [u64] = match n {
             0 => return u64::MAX,
-            1..=SMALL => {
-                small = [0; SMALL];
+            1..=INLINE_VOTERS => {
+                small = [0; INLINE_VOTERS];
                 &mut small[..n]
             }
             _ => {

@@ -54,7 +54,7 @@ impl RawNode {
         self.raft.hup();
     }
 
-    fn local(&self, kind: MessageType) -> Message {
+    fn local_message(&self, kind: MessageType) -> Message {
         Message { kind, from: self.raft.id, ..Message::default() }
     }
 
@@ -103,7 +103,7 @@ impl RawNode {
     fn propose_entries(&mut self, entries: Vec<Entry>) -> Result<(), Error> {
         match self.raft.role {
             Role::Leader => self.raft.propose(entries),
-            _ => self.raft.step(Message { entries, ..self.local(MessageType::MsgProp) }),
+            _ => self.raft.step(Message { entries, ..self.local_message(MessageType::MsgProp) }),
         }
     }
 
@@ -128,7 +128,7 @@ impl RawNode {
     /// The request is silently dropped if there is no leader or a message is lost, so the caller must retry.
     pub fn read_index(&mut self, context: Bytes) {
         let entries = vec![Entry { data: context, ..Entry::default() }];
-        let message = self.local(MessageType::MsgReadIndex);
+        let message = self.local_message(MessageType::MsgReadIndex);
         // Ignore errors, because the caller detects a dropped request by its timeout.
         let _dropped = self.raft.step(Message { entries, ..message });
     }
@@ -136,7 +136,7 @@ impl RawNode {
     /// Starts a leadership transfer to `to`. A follower forwards the request to the leader.
     pub fn transfer_leader(&mut self, to: u64) {
         let message = Message { kind: MessageType::MsgTransferLeader, from: to, ..Message::default() };
-        let _nothing_to_refuse = self.raft.step(message);
+        let _infallible = self.raft.step(message);
     }
 
     /// Makes a follower forget its leader without changing its term, so that it can vote for another node immediately.
@@ -147,13 +147,13 @@ impl RawNode {
     /// Reports that the transport could not reach peer `id`, so messages in flight to it were probably lost.
     pub fn report_unreachable(&mut self, id: u64) {
         let message = Message { kind: MessageType::MsgUnreachable, from: id, ..Message::default() };
-        let _nothing_to_refuse = self.raft.step(message);
+        let _infallible = self.raft.step(message);
     }
 
     /// Reports whether the raft snapshot sent to peer `id` was delivered.
     pub fn report_snapshot(&mut self, id: u64, arrived: bool) {
         let kind = MessageType::MsgSnapStatus;
-        let _nothing_to_refuse = self.raft.step(Message { kind, from: id, reject: !arrived, ..Message::default() });
+        let _infallible = self.raft.step(Message { kind, from: id, reject: !arrived, ..Message::default() });
     }
 
     /// Processes a message from a peer, or a response from a local storage thread. No message can cause a panic.
@@ -161,7 +161,7 @@ impl RawNode {
     /// # Errors
     /// Fails without effect if the message is rejected, which can happen in normal operation.
     pub fn step(&mut self, message: Message) -> Result<(), Error> {
-        self.raft.step_outside(message)
+        self.raft.step_external(message)
     }
 
     fn durable_only(&self) -> bool {
@@ -174,7 +174,7 @@ impl RawNode {
         raft.log.unstable.has_next_entries()
             || raft.log.has_committed(self.durable_only())
             || !raft.messages.is_empty()
-            || !raft.after_append.is_empty()
+            || !raft.messages_after_append.is_empty()
             || !raft.read_states.is_empty()
             || raft.hard_state() != self.hard_state
             || raft.soft_state() != self.soft_state
@@ -204,14 +204,14 @@ impl RawNode {
         if !ready.hard_state.is_empty() {
             self.hard_state = ready.hard_state;
         }
-        let promised = (self.hard_state.term, self.hard_state.vote) != (before.term, before.vote);
-        ready.must_sync = promised || !ready.entries.is_empty();
+        let term_or_vote_changed = (self.hard_state.term, self.hard_state.vote) != (before.term, before.vote);
+        ready.must_sync = term_or_vote_changed || !ready.entries.is_empty();
         let durable_only = self.durable_only() && !failpoint::mutant!("applyBeforeDurable");
         ready.committed_entries = self.raft.log.take_committed(durable_only);
         self.raft.log.unstable.accept_in_progress();
-        let after_append = std::mem::take(&mut self.raft.after_append);
+        let after_append = std::mem::take(&mut self.raft.messages_after_append);
         if self.durable_only() {
-            self.hand_out(&mut ready, after_append);
+            self.emit_storage_messages(&mut ready, after_append);
         } else {
             self.keep_for_advance(&mut ready, after_append);
         }
@@ -219,7 +219,7 @@ impl RawNode {
     }
 
     /// Moves the storage work of a `Ready` into `MsgStorageAppend` and `MsgStorageApply` messages.
-    fn hand_out(&self, ready: &mut Ready, responses: Vec<Message>) {
+    fn emit_storage_messages(&self, ready: &mut Ready, responses: Vec<Message>) {
         let entries = std::mem::take(&mut ready.entries);
         let state = std::mem::take(&mut ready.hard_state);
         let snapshot = ready.snapshot.take();
@@ -256,14 +256,14 @@ impl RawNode {
     }
 
     fn storage_apply(&self, entries: Vec<Entry>) -> Message {
-        let responses = vec![self.applied(&entries)];
+        let responses = vec![self.storage_apply_resp(&entries)];
         let kind = MessageType::MsgStorageApply;
         let (to, from) = (LOCAL_APPLY_THREAD, self.raft.id);
         Message { kind, to, from, entries, responses, ..Message::default() }
     }
 
     /// Builds the `MsgStorageApplyResp` for `entries`. It contains only the last entry, without data, because only that index is needed.
-    fn applied(&self, entries: &[Entry]) -> Message {
+    fn storage_apply_resp(&self, entries: &[Entry]) -> Message {
         let last = entries.last().map(|e| Entry { data: Bytes::new(), ..*e });
         Message {
             kind: MessageType::MsgStorageApplyResp,
@@ -281,7 +281,7 @@ impl RawNode {
         self.on_advance = own;
         self.on_advance.extend(self.raft.storage_append_resp());
         if !ready.committed_entries.is_empty() {
-            self.on_advance.push(self.applied(&ready.committed_entries));
+            self.on_advance.push(self.storage_apply_resp(&ready.committed_entries));
         }
     }
 
@@ -372,6 +372,6 @@ impl RawNode {
 
     /// Overrides the election timeout, in ticks, until it is next randomized. Intended for tests.
     pub fn set_election_timeout(&mut self, ticks: usize) {
-        self.raft.timeout = ticks;
+        self.raft.election_timeout = ticks;
     }
 }

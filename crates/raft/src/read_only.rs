@@ -31,12 +31,12 @@ impl ReadOnly {
 
     /// Queues a read at commit index `commit`, with the acknowledgment of the leader `id` itself. Returns false if the queue is full.
     pub fn add(&mut self, id: u64, commit: u64, request: Message) -> bool {
-        let room = self.waiting.len() < READS_WAITING_MAX;
-        if room {
+        let has_capacity = self.waiting.len() < READS_WAITING_MAX;
+        if has_capacity {
             self.waiting.push_back((commit, request));
             self.confirmed.insert(id, self.newest());
         }
-        room
+        has_capacity
     }
 
     /// Returns the heartbeat context: the number of the latest pending read, or empty if none is pending.
@@ -54,8 +54,8 @@ impl ReadOnly {
         if number > self.newest() {
             return Vec::new();
         }
-        let own = self.confirmed.entry(from).or_default();
-        *own = (*own).max(number);
+        let acked = self.confirmed.entry(from).or_default();
+        *acked = (*acked).max(number);
         let quorum = voters.committed_index(|id| self.confirmed.get(&id).copied()).min(self.newest());
         let count = quorum.saturating_sub(self.released);
         self.released += count;

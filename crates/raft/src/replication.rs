@@ -1,7 +1,7 @@
 //! Log replication: the leader sends entries to followers and advances the commit index from their acknowledgments.
 
-use crate::log::payload;
-use crate::logging::note;
+use crate::log::payload_size;
+use crate::logging::emit;
 use crate::progress::ProgressState;
 use crate::state::Raft;
 use api::raft::{Message, MessageType};
@@ -9,7 +9,7 @@ use api::raft::{Message, MessageType};
 impl Raft {
     /// Sends each follower its missing entries, or just the commit index if it has them all.
     pub fn broadcast_append(&mut self) {
-        for to in self.tracker.others(self.id) {
+        for to in self.tracker.peers(self.id) {
             self.send_append(to);
         }
     }
@@ -20,7 +20,7 @@ impl Raft {
     }
 
     /// Sends follower `to` its next entries, or a raft snapshot if they were compacted. Returns whether a message was sent.
-    pub fn maybe_send_append(&mut self, to: u64, even_empty: bool) -> bool {
+    pub fn maybe_send_append(&mut self, to: u64, send_if_empty: bool) -> bool {
         let Some(progress) = self.tracker.progress.get(&to) else { return false };
         if progress.is_paused() {
             return false;
@@ -37,10 +37,10 @@ impl Raft {
                 None => return self.maybe_send_snapshot(to),
             }
         };
-        if entries.is_empty() && !even_empty {
+        if entries.is_empty() && !send_if_empty {
             return false;
         }
-        let (count, bytes, commit) = (entries.len() as u64, payload(&entries), self.log.committed);
+        let (count, bytes, commit) = (entries.len() as u64, payload_size(&entries), self.log.committed);
         if let Some(progress) = self.tracker.progress.get_mut(&to) {
             progress.sent_entries(count, bytes);
             progress.sent_commit = commit;
@@ -55,11 +55,11 @@ impl Raft {
         let id = self.id;
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return false };
         if !progress.recent_active {
-            note!(self.logs, Debug, "ignore sending snapshot to {to:x} since it is not recently active");
+            emit!(self.logs, Debug, "ignore sending snapshot to {to:x} since it is not recently active");
             return false;
         }
         let Some(snapshot) = self.log.storage.snapshot_to_send().cloned() else {
-            note!(
+            emit!(
                 self.logs,
                 Debug,
                 "{id:x} failed to send snapshot to {to:x} because snapshot is temporarily unavailable"
@@ -67,7 +67,7 @@ impl Raft {
             return false;
         };
         let (index, term) = (snapshot.metadata.index, snapshot.metadata.term);
-        note!(
+        emit!(
             self.logs,
             Debug,
             "{id:x} [firstindex: {}, commit: {}] sent snapshot[index: {index}, term: {term}] to {to:x} [{progress}]",
@@ -75,7 +75,7 @@ impl Raft {
             self.log.committed
         );
         progress.become_snapshot(index);
-        note!(self.logs, Debug, "{id:x} paused sending replication messages to {to:x} [{progress}]");
+        emit!(self.logs, Debug, "{id:x} paused sending replication messages to {to:x} [{progress}]");
         self.send(Message { kind: MessageType::MsgSnap, to, snapshot: Some(snapshot), ..Message::default() });
         true
     }
@@ -95,14 +95,14 @@ impl Raft {
             self.handle_acknowledgement(m.from, m.index);
         } else {
             // Ignore an acknowledgment of an index beyond the leader's own log.
-            note!(self.logs, Error, "{:x} ignored an acknowledgement of {} from {:x}", self.id, m.index, m.from);
+            emit!(self.logs, Error, "{:x} ignored an acknowledgement of {} from {:x}", self.id, m.index, m.from);
         }
     }
 
     /// Handles a rejected append by probing at an earlier index where the logs may match.
     fn handle_rejection(&mut self, m: &Message) {
         let (id, from) = (self.id, m.from);
-        note!(
+        emit!(
             self.logs,
             Debug,
             "{id:x} received MsgAppResp(rejected, hint: (index {}, term {})) from {from:x} for index {}",
@@ -119,7 +119,7 @@ impl Raft {
         if !progress.maybe_decrease_to(m.index, hint) {
             return;
         }
-        note!(self.logs, Debug, "{id:x} decreased progress of {from:x} to [{progress}]");
+        emit!(self.logs, Debug, "{id:x} decreased progress of {from:x} to [{progress}]");
         if progress.state == ProgressState::Replicate {
             progress.become_probe();
         }
@@ -138,7 +138,7 @@ impl Raft {
             ProgressState::Probe => progress.become_replicate(),
             // Resume replication if the leader's log continues from the follower's match index, whichever raft snapshot it received.
             ProgressState::Snapshot if progress.match_index + 1 >= first => {
-                note!(
+                emit!(
                     self.logs,
                     Debug,
                     "{id:x} recovered from needing snapshot, resumed sending replication messages to {from:x} [{progress}]"
@@ -162,7 +162,7 @@ impl Raft {
         }
         let caught_up = self.tracker.progress.get(&from).is_some_and(|p| p.match_index == self.log.last_index());
         if from == self.transferee && caught_up {
-            note!(self.logs, Info, "{id:x} sent MsgTimeoutNow to {from:x} after received MsgAppResp");
+            emit!(self.logs, Info, "{id:x} sent MsgTimeoutNow to {from:x} after received MsgAppResp");
             self.send_timeout_now(from);
         }
     }
@@ -178,7 +178,7 @@ impl Raft {
             progress.pending_snapshot = 0;
         }
         progress.become_probe();
-        note!(
+        emit!(
             self.logs,
             Debug,
             "{id:x} snapshot {}, resumed sending replication messages to {:x} [{progress}]",
@@ -196,6 +196,6 @@ impl Raft {
         if progress.state == ProgressState::Replicate {
             progress.become_probe();
         }
-        note!(self.logs, Debug, "{id:x} failed to send message to {from:x} because it is unreachable [{progress}]");
+        emit!(self.logs, Debug, "{id:x} failed to send message to {from:x} because it is unreachable [{progress}]");
     }
 }

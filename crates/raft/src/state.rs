@@ -3,8 +3,8 @@
 //! [`crate::step`] dispatches messages to the handlers in [`crate::election`], [`crate::leader`], [`crate::replication`] and [`crate::follower`].
 
 use crate::config::{Config, LOCAL_APPEND_THREAD, ReadState, Role, SoftState};
-use crate::log::{Log, payload};
-use crate::logging::{Logs, note};
+use crate::log::{Log, payload_size};
+use crate::logging::{LogBuffer, emit};
 use crate::progress::Progress;
 use crate::read_only::ReadOnly;
 use crate::tracker::Tracker;
@@ -29,8 +29,8 @@ pub(crate) struct Raft {
     pub election_elapsed: usize,
     pub heartbeat_elapsed: usize,
     /// The randomized election timeout, in ticks.
-    pub timeout: usize,
-    random: u64,
+    pub election_timeout: usize,
+    rng_state: u64,
 
     /// Target of the leadership transfer in progress, or 0 if there is none.
     pub transferee: u64,
@@ -45,8 +45,8 @@ pub(crate) struct Raft {
     pub read_states: Vec<ReadState>,
     pub messages: Vec<Message>,
     /// Messages that may be sent only after all preceding entries and hard state are durable: votes, append acknowledgments, and vote requests that refer to unstable entries.
-    pub after_append: Vec<Message>,
-    pub logs: Logs,
+    pub messages_after_append: Vec<Message>,
+    pub logs: LogBuffer,
 }
 
 impl Raft {
@@ -79,8 +79,8 @@ impl Raft {
             tracker,
             election_elapsed: 0,
             heartbeat_elapsed: 0,
-            timeout: 0,
-            random: config.seed,
+            election_timeout: 0,
+            rng_state: config.seed,
             transferee: 0,
             pending_conf_index: 0,
             uncommitted_bytes: 0,
@@ -88,19 +88,19 @@ impl Raft {
             early_reads: Vec::new(),
             read_states: Vec::new(),
             messages: Vec::new(),
-            after_append: Vec::new(),
-            logs: Logs::new(config.log_level),
+            messages_after_append: Vec::new(),
+            logs: LogBuffer::new(config.log_level),
             config,
         };
-        raft.switch_to(restored);
+        raft.switch_to_config(restored);
         raft.become_follower(raft.term, 0);
-        raft.say_hello();
+        raft.log_startup();
         Ok(raft)
     }
 
-    fn say_hello(&mut self) {
+    fn log_startup(&mut self) {
         let peers: Vec<String> = self.tracker.config.voters.ids().iter().map(|id| format!("{id:x}")).collect();
-        note!(
+        emit!(
             self.logs,
             Info,
             "newRaft {:x} [peers: [{}], term: {}, commit: {}, applied: {}, lastindex: {}, lastterm: {}]",
@@ -124,8 +124,8 @@ impl Raft {
 
     /// Returns whether this node may campaign: it must be a voter and have no raft snapshot waiting to be stored.
     pub fn promotable(&self) -> bool {
-        let votes = self.tracker.progress.get(&self.id).is_some_and(|p| !p.is_learner);
-        votes && self.log.unstable.snapshot().is_none()
+        let is_voter = self.tracker.progress.get(&self.id).is_some_and(|p| !p.is_learner);
+        is_voter && self.log.unstable.snapshot().is_none()
     }
 
     /// Queues a message. Votes and acknowledgments are held until the pending append is durable.
@@ -146,9 +146,9 @@ impl Raft {
         match message.kind {
             T::MsgVoteResp if failpoint::mutant!("voteBeforeSync") => self.messages.push(message),
             T::MsgAppResp if failpoint::mutant!("ackBeforeSync") => self.messages.push(message),
-            T::MsgAppResp | T::MsgVoteResp | T::MsgPreVoteResp => self.after_append.push(message),
+            T::MsgAppResp | T::MsgVoteResp | T::MsgPreVoteResp => self.messages_after_append.push(message),
             // A vote request advertises the last log entry, so that entry must be durable first. Otherwise votes in flight could elect this node after a crash has shortened its log.
-            T::MsgVote if self.log.unstable.len() > 0 => self.after_append.push(message),
+            T::MsgVote if self.log.unstable.len() > 0 => self.messages_after_append.push(message),
             kind => {
                 assert!(message.to != self.id, "{} must not be self-addressed", kind.as_str_name());
                 self.messages.push(message);
@@ -165,7 +165,7 @@ impl Raft {
         self.leader = 0;
         self.election_elapsed = 0;
         self.heartbeat_elapsed = 0;
-        self.draw_timeout();
+        self.randomize_election_timeout();
         self.transferee = 0;
         self.tracker.reset_votes();
         let (last, inflights) = (self.log.last_index(), self.tracker.inflights());
@@ -182,20 +182,20 @@ impl Raft {
         self.early_reads.clear();
     }
 
-    fn draw_timeout(&mut self) {
+    fn randomize_election_timeout(&mut self) {
         // A shortened SplitMix64 generator.
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.random;
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.rng_state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z ^= z >> 27;
-        self.timeout = self.config.election_tick + (z % self.config.election_tick as u64) as usize;
+        self.election_timeout = self.config.election_tick + (z % self.config.election_tick as u64) as usize;
     }
 
     pub fn become_follower(&mut self, term: u64, leader: u64) {
         self.reset(term);
         self.leader = leader;
         self.role = Role::Follower;
-        note!(self.logs, Info, "{:x} became follower at term {}", self.id, self.term);
+        emit!(self.logs, Info, "{:x} became follower at term {}", self.id, self.term);
     }
 
     /// Advances the election and heartbeat timers by one tick.
@@ -204,7 +204,7 @@ impl Raft {
             Role::Leader => self.tick_leader(),
             Role::Follower | Role::PreCandidate | Role::Candidate => {
                 self.election_elapsed += 1;
-                if self.promotable() && self.election_elapsed >= self.timeout {
+                if self.promotable() && self.election_elapsed >= self.election_timeout {
                     self.election_elapsed = 0;
                     self.hup();
                 }
@@ -231,9 +231,9 @@ impl Raft {
 
     /// Appends entries at the leader's term. The leader acknowledges them itself once they are durable. Returns false if they would exceed the limit on uncommitted bytes.
     pub fn append(&mut self, mut entries: Vec<Entry>) -> bool {
-        let (next, bytes) = (self.log.last_index() + 1, payload(&entries));
+        let (next, bytes) = (self.log.last_index() + 1, payload_size(&entries));
         if !self.reserve_uncommitted(bytes) {
-            note!(
+            emit!(
                 self.logs,
                 Warn,
                 "{:x} appending new entries to log would exceed uncommitted entry size limit; dropping proposal",
@@ -246,13 +246,13 @@ impl Raft {
             entry.index = index;
         }
         self.log.append(entries, &mut self.logs);
-        self.acknowledge_to_oneself(self.log.last_index());
+        self.acknowledge_locally(self.log.last_index());
         true
     }
 
     /// Queues the leader's own acknowledgment of `index`, merging it with the previous one if both wait for the same append.
-    fn acknowledge_to_oneself(&mut self, index: u64) {
-        match self.after_append.last_mut() {
+    fn acknowledge_locally(&mut self, index: u64) {
+        match self.messages_after_append.last_mut() {
             Some(m) if (m.kind, m.to, m.term) == (MessageType::MsgAppResp, self.id, self.term) => m.index = index,
             _ => self.send(Message { kind: MessageType::MsgAppResp, to: self.id, index, ..Message::default() }),
         }
@@ -277,10 +277,10 @@ impl Raft {
     }
 
     /// Handles a `MsgStorageAppendResp`, marking its raft snapshot as durable and, if `entries_valid` is set, its entries.
-    pub fn stored(&mut self, message: &Message, entries_valid: bool) {
+    pub fn handle_storage_append_resp(&mut self, message: &Message, entries_valid: bool) {
         let entries = (entries_valid && message.index != 0).then_some((message.index, message.log_term));
         let snapshot = message.snapshot.as_ref().map(|s| s.metadata.index);
-        self.log.stored(entries, snapshot, &mut self.logs);
+        self.log.mark_stable(entries, snapshot, &mut self.logs);
         if let Some(index) = snapshot.filter(|index| *index <= self.log.committed) {
             self.applied_to(index);
         }

@@ -3,7 +3,7 @@
 //! A message with a higher term makes this node a follower of that term. The exceptions are vote requests during the leader lease, pre-vote requests and granted pre-votes. A message with a lower term is ignored, although some get a response so that a node whose term is ahead can rejoin. Invalid messages are rejected before they affect any state.
 
 use crate::config::{Error, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Role};
-use crate::logging::note;
+use crate::logging::emit;
 use crate::state::Raft;
 use api::raft::{Message, MessageType};
 
@@ -15,12 +15,12 @@ impl Raft {
     ///
     /// # Errors
     /// Fails without effect if the message is rejected.
-    pub fn step_outside(&mut self, message: Message) -> Result<(), Error> {
-        self.admit(&message)?;
+    pub fn step_external(&mut self, message: Message) -> Result<(), Error> {
+        self.validate_message(&message)?;
         self.step(message)
     }
 
-    fn admit(&self, m: &Message) -> Result<(), Error> {
+    fn validate_message(&self, m: &Message) -> Result<(), Error> {
         use MessageType as T;
         let local_sender = match m.kind {
             T::MsgStorageAppendResp => Some(LOCAL_APPEND_THREAD),
@@ -46,42 +46,42 @@ impl Raft {
             }
             _ => {}
         }
-        let addressed = local_sender.is_some() || self.may_come_from(m);
-        match addressed && (m.to == 0 || m.to == self.id) && well_formed(m) {
+        let valid_sender = local_sender.is_some() || self.has_valid_sender(m);
+        match valid_sender && (m.to == 0 || m.to == self.id) && well_formed(m) {
             true => Ok(()),
             false => Err(Error::Malformed),
         }
     }
 
     /// Returns whether the sender ID is valid. This node's own ID is allowed only on its votes and acknowledgments, and on requests that a follower forwarded back to it.
-    fn may_come_from(&self, m: &Message) -> bool {
+    fn has_valid_sender(&self, m: &Message) -> bool {
         use MessageType as T;
-        let own = match m.kind {
+        let may_be_from_self = match m.kind {
             T::MsgAppResp => !m.reject,
             T::MsgVoteResp | T::MsgPreVoteResp | T::MsgProp | T::MsgReadIndex | T::MsgTransferLeader => true,
             _ => false,
         };
-        m.from != 0 && m.from < LOCAL_APPLY_THREAD && (own || m.from != self.id)
+        m.from != 0 && m.from < LOCAL_APPLY_THREAD && (may_be_from_self || m.from != self.id)
     }
 
     /// Processes a message that has been validated or was created locally.
     pub fn step(&mut self, m: Message) -> Result<(), Error> {
         use MessageType as T;
-        let goes_on = match m.term {
+        let proceed = match m.term {
             // Term 0 marks a local message or a request forwarded to the leader.
             0 => true,
-            term if term > self.term => self.follow_term(&m),
+            term if term > self.term => self.handle_higher_term(&m),
             term if term < self.term => {
-                self.answer_old_term(&m);
+                self.handle_lower_term(&m);
                 false
             }
             _ => true,
         };
-        if !goes_on {
+        if !proceed {
             return Ok(());
         }
         match m.kind {
-            T::MsgStorageAppendResp => self.stored(&m, true),
+            T::MsgStorageAppendResp => self.handle_storage_append_resp(&m, true),
             T::MsgStorageApplyResp => {
                 let last = m.entries.last().map_or(0, |e| e.index);
                 if last > self.log.applying {
@@ -89,7 +89,7 @@ impl Raft {
                 }
                 self.applied_to(last);
             }
-            T::MsgVote | T::MsgPreVote => self.vote_on(&m),
+            T::MsgVote | T::MsgPreVote => self.handle_vote_request(&m),
             _ => return self.step_role(m),
         }
         Ok(())
@@ -104,15 +104,15 @@ impl Raft {
     }
 
     /// Handles a message with a higher term, and returns whether to continue processing it.
-    fn follow_term(&mut self, m: &Message) -> bool {
+    fn handle_higher_term(&mut self, m: &Message) -> bool {
         use MessageType as T;
         if matches!(m.kind, T::MsgVote | T::MsgPreVote) && m.context != CAMPAIGN_TRANSFER && self.in_lease() {
             // The leader is active, so a node that cannot reach it must not depose it (Raft dissertation, section 4.2.3).
-            note!(
+            emit!(
                 self.logs,
                 Info,
                 "{} ignored {} from {:x} [logterm: {}, index: {}] at term {}: lease is not expired (remaining ticks: {})",
-                self.place_and_vote(),
+                self.describe_log_and_vote(),
                 m.kind.as_str_name(),
                 m.from,
                 m.log_term,
@@ -126,7 +126,7 @@ impl Raft {
         if m.kind == T::MsgPreVote || (m.kind == T::MsgPreVoteResp && !m.reject) {
             return true;
         }
-        note!(
+        emit!(
             self.logs,
             Info,
             "{:x} [term: {}] received a {} message with higher term from {:x} [term: {}]",
@@ -148,7 +148,7 @@ impl Raft {
         self.config.check_quorum && self.leader != 0 && self.election_elapsed < self.config.election_tick
     }
 
-    fn answer_old_term(&mut self, m: &Message) {
+    fn handle_lower_term(&mut self, m: &Message) {
         use MessageType as T;
         let guarded = self.config.check_quorum || self.config.pre_vote;
         match m.kind {
@@ -158,11 +158,11 @@ impl Raft {
             }
             // Reject explicitly so that the pre-candidate learns the current term. This matters, for example, just after PreVote was enabled in a cluster.
             T::MsgPreVote => {
-                note!(
+                emit!(
                     self.logs,
                     Info,
                     "{} rejected {} from {:x} [logterm: {}, index: {}] at term {}",
-                    self.place_and_vote(),
+                    self.describe_log_and_vote(),
                     m.kind.as_str_name(),
                     m.from,
                     m.log_term,
@@ -175,7 +175,7 @@ impl Raft {
             T::MsgStorageAppendResp => {
                 if m.index != 0 {
                     // The stored entries may have been overwritten in a later term. A raft snapshot remains valid, because it is committed.
-                    note!(
+                    emit!(
                         self.logs,
                         Info,
                         "{:x} [term: {}] ignored entry appends from a {} message with lower term [term: {}]",
@@ -185,9 +185,9 @@ impl Raft {
                         m.term
                     );
                 }
-                self.stored(m, false);
+                self.handle_storage_append_resp(m, false);
             }
-            _ => note!(
+            _ => emit!(
                 self.logs,
                 Info,
                 "{:x} [term: {}] ignored a {} message with lower term from {:x} [term: {}]",
@@ -201,20 +201,20 @@ impl Raft {
     }
 
     /// Formats the node's ID, last entry and vote for log messages, as in `1 [logterm: 1, index: 11, vote: 1]`.
-    pub fn place_and_vote(&self) -> String {
+    pub fn describe_log_and_vote(&self) -> String {
         let (term, index) = (self.log.last_term(), self.log.last_index());
         format!("{:x} [logterm: {term}, index: {index}, vote: {:x}]", self.id, self.vote)
     }
 }
 
 /// Maximum term or index accepted in a message. Real values never get this high, and the limit prevents arithmetic overflow.
-const NUMBER_MAX: u64 = u64::MAX >> 2;
+const TERM_OR_INDEX_MAX: u64 = u64::MAX >> 2;
 
 /// Returns whether the message has valid values in the fields that its type requires, so that handlers can rely on them.
 fn well_formed(m: &Message) -> bool {
     use MessageType as T;
     let snapshot = m.snapshot.as_ref().map_or((0, 0), |s| (s.metadata.index, s.metadata.term));
-    if [m.term, m.index, m.log_term, snapshot.0, snapshot.1].iter().any(|n| *n > NUMBER_MAX) {
+    if [m.term, m.index, m.log_term, snapshot.0, snapshot.1].iter().any(|n| *n > TERM_OR_INDEX_MAX) {
         return false;
     }
     match m.kind {

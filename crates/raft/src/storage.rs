@@ -17,7 +17,7 @@ pub struct MemoryStorage {
     bytes: usize,
 }
 
-fn memory(entry: &Entry) -> usize {
+fn memory_size(entry: &Entry) -> usize {
     size_of::<Entry>() + entry.data.len()
 }
 
@@ -103,9 +103,9 @@ impl MemoryStorage {
         let Some(first) = entries.peek().map(|e| e.index) else { return };
         assert!(first <= self.last_index() + 1, "entries before {first} are missing");
         for replaced in self.entries.drain((first - first_index) as usize..) {
-            self.bytes -= memory(&replaced);
+            self.bytes -= memory_size(&replaced);
         }
-        self.entries.extend(entries.inspect(|entry| self.bytes += memory(entry)));
+        self.entries.extend(entries.inspect(|entry| self.bytes += memory_size(entry)));
     }
 
     /// Returns the memory used by the entries, in bytes.
@@ -134,13 +134,13 @@ impl MemoryStorage {
     }
 
     /// Discards entries up to `index - keep`, and then further entries up to `index` while the log uses more than `keep_bytes`. `index` must have been applied.
-    pub fn compact_behind(&mut self, index: u64, keep: u64, keep_bytes: usize) {
+    pub fn compact(&mut self, index: u64, keep: u64, keep_bytes: usize) {
         let (to, last) = (index.saturating_sub(keep), index.min(self.last_index()));
         while self.base.1 < last
             && (self.base.1 < to || self.bytes > keep_bytes)
             && let Some(entry) = self.entries.pop_front()
         {
-            self.bytes -= memory(&entry);
+            self.bytes -= memory_size(&entry);
             self.base = (entry.term, entry.index);
         }
     }

@@ -87,13 +87,13 @@ impl Tracker {
     }
 
     /// Returns whether `id` is the only voter.
-    pub(crate) fn decides_alone(&self, id: u64) -> bool {
+    pub(crate) fn is_sole_voter(&self, id: u64) -> bool {
         let voters = &self.config.voters;
         voters.outgoing.is_empty() && voters.incoming.len() == 1 && voters.incoming.contains(id)
     }
 
     /// Returns the IDs of all members except `id`, in ascending order.
-    pub(crate) fn others(&self, id: u64) -> Vec<u64> {
+    pub(crate) fn peers(&self, id: u64) -> Vec<u64> {
         self.progress.keys().copied().filter(|other| *other != id).collect()
     }
 

@@ -7,7 +7,7 @@
 //! Entries are contiguous from `offset`, and `offset ≤ offset_in_progress ≤ last + 1`. If there is a snapshot, `offset` is above its index, and no entry becomes stable before the snapshot does.
 
 use crate::MemoryStorage;
-use crate::logging::{Logs, note};
+use crate::logging::{LogBuffer, emit};
 use api::raft::{Entry, Snapshot};
 use std::collections::VecDeque;
 
@@ -79,16 +79,16 @@ impl Unstable {
     }
 
     /// Appends entries, first truncating the log at the index of the first one. Entries being written may be truncated too; their storage response has a different term and is ignored.
-    pub fn truncate_and_append(&mut self, entries: Vec<Entry>, logs: &mut Logs) {
+    pub fn truncate_and_append(&mut self, entries: Vec<Entry>, logs: &mut LogBuffer) {
         let Some(first) = entries.first().map(|e| e.index) else { return };
         let next = self.last_index() + 1;
         assert!(first <= next, "entries before {first} are missing");
         if first <= self.offset && first < next {
-            note!(logs, Info, "replace the unstable entries from index {first}");
+            emit!(logs, Info, "replace the unstable entries from index {first}");
             self.entries.clear();
             self.offset = first;
         } else if first < next {
-            note!(logs, Info, "truncate the unstable entries before index {first}");
+            emit!(logs, Info, "truncate the unstable entries before index {first}");
             self.entries.truncate((first - self.offset) as usize);
         }
         self.offset_in_progress = self.offset_in_progress.min(first);
@@ -102,20 +102,20 @@ impl Unstable {
     }
 
     /// Moves the entries up to `(index, term)` to `storage`, because they are now durable. Does nothing if that entry has been replaced since the write began.
-    pub fn stable_to(&mut self, index: u64, term: u64, storage: &mut MemoryStorage, logs: &mut Logs) {
-        let Some(own) = self.term(index) else {
-            note!(logs, Info, "entry at index {index} missing from unstable log; ignoring");
+    pub fn stable_to(&mut self, index: u64, term: u64, storage: &mut MemoryStorage, logs: &mut LogBuffer) {
+        let Some(local_term) = self.term(index) else {
+            emit!(logs, Info, "entry at index {index} missing from unstable log; ignoring");
             return;
         };
         if index < self.offset || self.snapshot.is_some() {
-            note!(logs, Info, "entry at index {index} matched unstable snapshot; ignoring");
+            emit!(logs, Info, "entry at index {index} matched unstable snapshot; ignoring");
             return;
         }
-        if own != term {
-            note!(
+        if local_term != term {
+            emit!(
                 logs,
                 Info,
-                "entry at (index,term)=({index},{term}) mismatched with entry at ({index},{own}) in unstable log; ignoring"
+                "entry at (index,term)=({index},{term}) mismatched with entry at ({index},{local_term}) in unstable log; ignoring"
             );
             return;
         }

@@ -86,7 +86,7 @@ impl Owner {
     /// Makes the connection close, which releases its memory.
     pub(crate) fn evict(&self) {
         if !self.0.is_evicted.swap(true, Ordering::AcqRel) {
-            crate::policed::log_eviction(self.0.remote);
+            crate::conn_policy::log_eviction(self.0.remote);
             self.0.waker.wake();
         }
     }
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_client_is_borne_until_room_is_short() {
+    async fn slow_client_times_out_only_under_memory_pressure() {
         static BUDGET: Budget = Budget::new(100);
         let mut slow = claim(&BUDGET, 50).unwrap();
         assert!(!is_overdue_within(&mut slow, CLIENT_TIMEOUT * 100).await);
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_whole_request_wins_time_and_a_trickle_does_not() {
+    async fn only_a_complete_request_resets_the_client_timeout() {
         static BUDGET: Budget = Budget::new(100);
         let mut claim = claim(&BUDGET, 60).unwrap();
         assert!(!is_overdue_within(&mut claim, CLIENT_TIMEOUT * 2 / 3).await);

@@ -9,17 +9,17 @@
 //!
 //! Errors reach the client with code Unknown, as in Go etcd, where these services use an in-process client.
 
-use crate::answers::{Body, Streamed, Terms};
-use crate::backend::{Caller, Member, Told, WatchStream};
+use crate::response_body::{Body, StreamEncoder, StreamOptions};
+use crate::member_api::{Caller, MemberApi, WatchOutput, WatchStream};
 use crate::services::Services;
 use api::Error;
 use api::pb::{etcdserverpb as pb, mvccpb, v3electionpb as elect, v3lockpb as lock};
-use api::recipes::{self, Place, created_is, oldest, op, prefix_end};
+use api::recipes::{self, QueuePosition, created_at, oldest, op, prefix_end};
 use bytes::Bytes;
 use mvccpb::event::EventType;
 use pb::request_op::Request as Op;
 use pb::watch_create_request::FilterType;
-use server::{Request, Response, Who};
+use server::{Request, Response, Principal};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -55,7 +55,7 @@ fn revision_of(header: Option<pb::ResponseHeader>) -> i64 {
 
 /// Returns a transaction that runs `request` if `key` still has this create revision.
 fn if_created(key: &Bytes, revision: i64, request: Op) -> pb::TxnRequest {
-    pb::TxnRequest { compare: vec![created_is(key, revision)], success: vec![op(request)], failure: Vec::new() }
+    pb::TxnRequest { compare: vec![created_at(key, revision)], success: vec![op(request)], failure: Vec::new() }
 }
 
 fn delete_if_created(key: &Bytes, revision: i64) -> pb::TxnRequest {
@@ -74,10 +74,10 @@ async fn next_events(stream: &mut WatchStream) -> Result<Option<pb::WatchRespons
         let message = stream.responses.recv().await.ok_or(Error::Stopped)?;
         stream.taken.fetch_add(1, Ordering::Relaxed);
         let response = match message {
-            Told::Response(response) => response,
+            WatchOutput::Response(response) => response,
             // The watchers of these streams never overlap, so a burst has one response.
-            Told::Burst(burst) => burst.responses().next().unwrap_or_default(),
-            Told::Revoked(why) => return Err(why),
+            WatchOutput::Burst(burst) => burst.responses().next().unwrap_or_default(),
+            WatchOutput::Revoked(err) => return Err(err),
         };
         match response {
             // The watch was rejected at creation. Retrying would be rejected again, forever.
@@ -92,46 +92,46 @@ async fn next_events(stream: &mut WatchStream) -> Result<Option<pb::WatchRespons
 }
 
 /// A key in the queue of a lock or election. Dropping it deletes the key, unless it has [won](Waiter::win).
-struct Waiter<M: Member> {
+struct Waiter<M: MemberApi> {
     services: Services<M>,
     name: Bytes,
     key: Bytes,
-    place: Place,
+    position: QueuePosition,
     /// The older key that was last seen ahead of this one.
     ahead: Option<mvccpb::KeyValue>,
     delete_on_drop: bool,
 }
 
-impl<M: Member> Waiter<M> {
+impl<M: MemberApi> Waiter<M> {
     /// Waits until the key is the oldest, and returns the header of the read that confirmed it.
     ///
     /// # Errors
     /// Returns an error with the text `deleted_message` if the key is deleted first.
-    async fn win(mut self, caller: &Caller, lost: &'static str) -> Result<Option<pb::ResponseHeader>, Error> {
-        let mut header = self.place.header;
-        if !self.place.is_first() {
-            let who = self.services.0.authenticate(caller.clone()).await.long_lived();
-            let revoked = self.services.0.write_revoked(who.clone(), self.key.clone());
-            let caller = Caller::authenticated(who);
+    async fn win(mut self, caller: &Caller, deleted_message: &'static str) -> Result<Option<pb::ResponseHeader>, Error> {
+        let mut header = self.position.header;
+        if !self.position.is_first() {
+            let principal = self.services.0.authenticate(caller.clone()).await.long_lived();
+            let revoked = self.services.0.write_revoked(principal.clone(), self.key.clone());
+            let caller = Caller::authenticated(principal);
             header = tokio::select! {
                 biased;
-                why = revoked => return Err(why),
-                header = self.wait(&caller, lost) => header?,
+                err = revoked => return Err(err),
+                header = self.wait(&caller, deleted_message) => header?,
             };
         }
         self.delete_on_drop = false;
         Ok(header)
     }
 
-    async fn wait(&mut self, caller: &Caller, lost: &'static str) -> Result<Option<pb::ResponseHeader>, Error> {
-        let older = recipes::newest_before(&recipes::below(&self.name), self.place.revision);
+    async fn wait(&mut self, caller: &Caller, deleted_message: &'static str) -> Result<Option<pb::ResponseHeader>, Error> {
+        let older = recipes::newest_before(&recipes::key_prefix(&self.name), self.position.revision);
         let own = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
         loop {
             let older = self.services.read_with_retry(caller, &older).await?;
             let own = self.services.read_with_retry(caller, &own).await?;
-            if own.kvs.first().is_none_or(|kv| kv.create_revision != self.place.revision) {
+            if own.kvs.first().is_none_or(|kv| kv.create_revision != self.position.revision) {
                 self.delete_on_drop = false;
-                return Err(Error::Other(lost.into()));
+                return Err(Error::Other(deleted_message.into()));
             }
             let Some(ahead) = older.kvs.into_iter().next() else { return Ok(own.header) };
             let deletion = |key, header| pb::WatchCreateRequest {
@@ -145,22 +145,22 @@ impl<M: Member> Waiter<M> {
     }
 }
 
-impl<M: Member> Drop for Waiter<M> {
+impl<M: MemberApi> Drop for Waiter<M> {
     fn drop(&mut self) {
         // Without a runtime the member is exiting, and the key stays until its lease expires.
         let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| self.delete_on_drop) else { return };
         let (services, ahead) = (self.services.clone(), self.ahead.take());
-        let mut delete = delete_if_created(&self.key, self.place.revision);
+        let mut delete = delete_if_created(&self.key, self.position.revision);
         runtime.spawn(async move {
             // The member deletes the key itself, because the caller may have lost the permission that created it.
-            let member = Caller::authenticated(Who::Member);
+            let member = Caller::authenticated(Principal::Member);
             let should_retry = |result: Result<_, Error>| {
                 result.is_err_and(|error| is_transient(&error) || error == Error::AuthOldRevision)
             };
             let failed = should_retry(services.txn(&member, delete.clone()).await);
             let Some(ahead) = ahead.filter(|_| failed) else { return };
             // By now the client may be waiting on this key at another member. It cannot have won while an older key exists.
-            delete.compare.push(created_is(&ahead.key, ahead.create_revision));
+            delete.compare.push(created_at(&ahead.key, ahead.create_revision));
             while should_retry(services.txn(&member, delete.clone()).await) {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -168,16 +168,16 @@ impl<M: Member> Drop for Waiter<M> {
     }
 }
 
-impl<M: Member> Services<M> {
+impl<M: MemberApi> Services<M> {
     async fn txn(&self, caller: &Caller, r: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        match self.ask(caller.clone(), Request::Txn(r)).await? {
+        match self.request(caller.clone(), Request::Txn(r)).await? {
             Response::Txn(response) => Ok(response),
             other => Err(unexpected(&other)),
         }
     }
 
     async fn read(&self, caller: &Caller, r: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        match self.ask(caller.clone(), Request::Range(r)).await? {
+        match self.request(caller.clone(), Request::Range(r)).await? {
             Response::Range(response) => Ok(response),
             other => Err(unexpected(&other)),
         }
@@ -211,7 +211,7 @@ impl<M: Member> Services<M> {
         if lease != 0 {
             return Ok(lease);
         }
-        match self.ask(caller.clone(), Request::LeaseGrant(pb::LeaseGrantRequest { ttl: SESSION_TTL, id: 0 })).await? {
+        match self.request(caller.clone(), Request::LeaseGrant(pb::LeaseGrantRequest { ttl: SESSION_TTL, id: 0 })).await? {
             Response::LeaseGrant(response) => Ok(response.id),
             other => Err(unexpected(&other)),
         }
@@ -223,12 +223,12 @@ impl<M: Member> Services<M> {
         let (out, waiter) = oneshot::channel();
         // A separate task, so that the key is also deleted if the call is canceled while the transaction is in flight.
         tokio::spawn(async move {
-            let response = services.txn(&caller, recipes::take_place(&name, lease, value)).await;
-            drop(out.send(response.map(Place::read).map(|place| {
+            let response = services.txn(&caller, recipes::enqueue_txn(&name, lease, value)).await;
+            drop(out.send(response.map(QueuePosition::from_response).map(|position| {
                 // Canceling a repeated call of the current holder must not release the lock.
-                let delete_on_drop = place.existing.is_none() || !place.is_first();
-                let ahead = place.owner.clone().filter(|_| !place.is_first());
-                Waiter { services, key: recipes::key_of(&name, lease), name, place, ahead, delete_on_drop }
+                let delete_on_drop = position.existing.is_none() || !position.is_first();
+                let ahead = position.owner.clone().filter(|_| !position.is_first());
+                Waiter { services, key: recipes::session_key(&name, lease), name, position, ahead, delete_on_drop }
             })));
         });
         waiter.await.unwrap_or(Err(Error::Stopped))
@@ -244,7 +244,7 @@ impl<M: Member> Services<M> {
 
     pub async fn unlock(&self, caller: &Caller, r: lock::UnlockRequest) -> Result<lock::UnlockResponse, Status> {
         let delete = pb::DeleteRangeRequest { key: r.key, ..Default::default() };
-        match self.ask(caller.clone(), Request::DeleteRange(delete)).await.map_err(unknown)? {
+        match self.request(caller.clone(), Request::DeleteRange(delete)).await.map_err(unknown)? {
             Response::DeleteRange(response) => Ok(lock::UnlockResponse { header: response.header }),
             other => Err(unknown(unexpected(&other))),
         }
@@ -257,12 +257,12 @@ impl<M: Member> Services<M> {
     ) -> Result<elect::CampaignResponse, Status> {
         let lease = self.session(caller, r.lease).await.map_err(unknown)?;
         let waiter = self.enqueue(caller, &r.name, lease, r.value.clone()).await.map_err(unknown)?;
-        let leader = elect::LeaderKey { name: r.name, key: waiter.key.clone(), rev: waiter.place.revision, lease };
-        if waiter.place.existing.as_ref().is_some_and(|kv| kv.value != r.value) {
+        let leader = elect::LeaderKey { name: r.name, key: waiter.key.clone(), rev: waiter.position.revision, lease };
+        if waiter.position.existing.as_ref().is_some_and(|kv| kv.value != r.value) {
             self.set_value(caller, &leader, r.value).await?;
         }
         // Go etcd returns the header of the transaction that queued the candidate.
-        let header = waiter.place.header;
+        let header = waiter.position.header;
         waiter.win(caller, NOT_LEADER).await.map_err(unknown)?;
         Ok(elect::CampaignResponse { header, leader: Some(leader) })
     }
@@ -299,13 +299,13 @@ impl<M: Member> Services<M> {
     }
 
     pub async fn leader(&self, caller: &Caller, r: elect::LeaderRequest) -> Result<elect::LeaderResponse, Status> {
-        let response = self.read(caller, oldest(&recipes::below(&r.name))).await.map_err(unknown)?;
+        let response = self.read(caller, oldest(&recipes::key_prefix(&r.name))).await.map_err(unknown)?;
         let kv = response.kvs.into_iter().next().ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(elect::LeaderResponse { header: response.header, kv: Some(kv) })
     }
 
-    pub fn observe(&self, caller: Caller, r: elect::LeaderRequest, terms: Terms) -> Body {
-        let prefix = recipes::below(&r.name);
+    pub fn observe(&self, caller: Caller, r: elect::LeaderRequest, options: StreamOptions) -> Body {
+        let prefix = recipes::key_prefix(&r.name);
         let (out, leaders) = mpsc::channel(1);
         let services = self.clone();
         tokio::spawn(async move {
@@ -323,7 +323,7 @@ impl<M: Member> Services<M> {
                 () = out.closed() => {}
             }
         });
-        Streamed::body(ReceiverStream::new(leaders), terms)
+        StreamEncoder::body(ReceiverStream::new(leaders), options)
     }
 }
 
@@ -337,7 +337,7 @@ struct Observer<'a, M> {
     last_sent: Option<(Bytes, i64)>,
 }
 
-impl<M: Member> Observer<'_, M> {
+impl<M: MemberApi> Observer<'_, M> {
     /// Runs until an error occurs. `current` is a read of the oldest key.
     async fn run(mut self, mut current: pb::RangeResponse) -> Result<std::convert::Infallible, Error> {
         loop {

@@ -1,7 +1,7 @@
 //! Exposes the parsers of untrusted input to the `oxetcd-fuzz` crate. This module is not part of the public API.
 
-use crate::backend::{Caller, Member};
-use crate::messages::{Messages, Unread};
+use crate::member_api::{Caller, MemberApi};
+use crate::messages::{MessageReader, ReadError};
 use crate::methods::{Kind, Service};
 use crate::services::Services;
 use crate::{dispatch, frames, gateway, gzip};
@@ -22,14 +22,14 @@ pub use crate::peer::decoders as peer;
 pub use crate::serve::serve_one;
 
 /// An HTTP body whose chunks are all immediately available.
-struct Pieces(VecDeque<Bytes>);
+struct ReadyChunks(VecDeque<Bytes>);
 
-impl Body for Pieces {
+impl Body for ReadyChunks {
     type Data = Bytes;
     type Error = Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        Poll::Ready(self.0.pop_front().map(|piece| Ok(Frame::data(piece))))
+        Poll::Ready(self.0.pop_front().map(|chunk| Ok(Frame::data(chunk))))
     }
 }
 
@@ -37,17 +37,17 @@ impl Body for Pieces {
 ///
 /// # Errors
 /// Returns the status that a client would receive, or [`tonic::Code::Internal`] if the body ends inside a message.
-pub fn messages(body: &[u8], piece: usize, limit: usize, gzip: bool) -> Result<Vec<Bytes>, Status> {
-    let pieces = body.chunks(piece.max(1)).map(Bytes::copy_from_slice).collect();
-    let mut messages = Messages::new(Pieces(pieces), &crate::Owner::default(), limit, gzip);
+pub fn messages(body: &[u8], chunk_len: usize, limit: usize, gzip: bool) -> Result<Vec<Bytes>, Status> {
+    let chunks = body.chunks(chunk_len.max(1)).map(Bytes::copy_from_slice).collect();
+    let mut messages = MessageReader::new(ReadyChunks(chunks), &crate::Owner::default(), limit, gzip);
     let mut cx = Context::from_waker(Waker::noop());
-    let mut all = Vec::new();
+    let mut decoded = Vec::new();
     loop {
         match messages.poll_message(&mut cx) {
-            Poll::Ready(Ok(Some(message))) => all.push(message),
-            Poll::Ready(Ok(None)) => return Ok(all),
-            Poll::Ready(Err(Unread::Refused(status))) => return Err(status),
-            Poll::Ready(Err(Unread::Cut)) => return Err(Status::internal("truncated message")),
+            Poll::Ready(Ok(Some(message))) => decoded.push(message),
+            Poll::Ready(Ok(None)) => return Ok(decoded),
+            Poll::Ready(Err(ReadError::Rejected(status))) => return Err(status),
+            Poll::Ready(Err(ReadError::Truncated)) => return Err(Status::internal("truncated message")),
             Poll::Pending => return Err(Status::internal("decoder returned Pending although all input was available")),
         }
     }
@@ -57,8 +57,8 @@ pub fn messages(body: &[u8], piece: usize, limit: usize, gzip: bool) -> Result<V
 ///
 /// # Errors
 /// Fails if the input is not valid gzip or expands to more than `limit` bytes.
-pub fn inflate(packed: &[u8], limit: usize) -> Result<Bytes, Status> {
-    gzip::inflate(packed, limit)
+pub fn inflate(compressed: &[u8], limit: usize) -> Result<Bytes, Status> {
+    gzip::inflate(compressed, limit)
 }
 
 /// Converts a JSON gateway request to its protobuf encoding, without the length prefix.
@@ -66,28 +66,28 @@ pub fn inflate(packed: &[u8], limit: usize) -> Result<Bytes, Status> {
 /// # Errors
 /// Fails if the JSON is invalid or `path` is not a known method.
 pub fn json_request(path: &str, json: &[u8]) -> Result<Bytes, String> {
-    let (kind, _) = gateway::messages_of(path).ok_or("no such method")?;
-    gateway::decode_request(&kind, json).map(|framed| framed.slice(crate::messages::PREFIX..))
+    let (kind, _) = gateway::method_descriptors(path).ok_or("no such method")?;
+    gateway::decode_request(&kind, json).map(|framed| framed.slice(crate::messages::PREFIX_LEN..))
 }
 
 /// Converts a protobuf request message of the method `path` to JSON.
 ///
 /// # Errors
 /// Fails if the message is invalid or `path` is not a known method.
-pub fn json_of_request(path: &str, message: &[u8]) -> Result<Vec<u8>, String> {
-    let (kind, _) = gateway::messages_of(path).ok_or("no such method")?;
+pub fn request_to_json(path: &str, message: &[u8]) -> Result<Vec<u8>, String> {
+    let (kind, _) = gateway::method_descriptors(path).ok_or("no such method")?;
     let mut json = Vec::new();
-    gateway::encode_answer(&kind, message, &mut json).map(|()| json)
+    gateway::encode_response(&kind, message, &mut json).map(|()| json)
 }
 
 /// Splits `body`, delivered in chunks of `chunk_len` bytes, into top-level JSON values.
-pub fn json_values(body: &[u8], piece: usize) -> Vec<Bytes> {
-    let (mut scanner, mut held, mut values) = (gateway::Scanner::default(), Vec::new(), Vec::new());
-    for piece in body.chunks(piece.max(1)) {
-        held.extend_from_slice(piece);
-        while let Some(end) = scanner.scan(&held) {
-            let rest = held.split_off(end);
-            values.push(std::mem::replace(&mut held, rest).into());
+pub fn json_values(body: &[u8], chunk_len: usize) -> Vec<Bytes> {
+    let (mut scanner, mut buffer, mut values) = (gateway::Scanner::default(), Vec::new(), Vec::new());
+    for chunk in body.chunks(chunk_len.max(1)) {
+        buffer.extend_from_slice(chunk);
+        while let Some(end) = scanner.scan(&buffer) {
+            let rest = buffer.split_off(end);
+            values.push(std::mem::replace(&mut buffer, rest).into());
             scanner = gateway::Scanner::default();
         }
     }
@@ -96,18 +96,18 @@ pub fn json_values(body: &[u8], piece: usize) -> Vec<Bytes> {
 
 /// Runs the parsers of the `/proc` process and network statistics on `text`.
 pub fn proc_files(text: &str) -> bool {
-    crate::metrics::reads_proc(text)
+    crate::metrics::parses_proc_file(text)
 }
 
 /// Parses the query of a `/debug/` page, and returns whether it contains addresses or selects a list.
 pub fn debug_pages(query: &str) -> bool {
-    crate::debug::understands(query)
+    crate::debug::parses_query(query)
 }
 
 /// Returns the number of HTTP/2 frames that start in `bytes`, and whether the input ends at a frame boundary.
-pub fn frames(bytes: &[u8], piece: usize) -> (usize, bool) {
+pub fn frames(bytes: &[u8], chunk_len: usize) -> (usize, bool) {
     let (mut scanner, mut seen) = (frames::Scanner::default(), 0);
-    bytes.chunks(piece.max(1)).for_each(|piece| scanner.feed(piece, |_, _| seen += 1));
+    bytes.chunks(chunk_len.max(1)).for_each(|chunk| scanner.feed(chunk, |_, _| seen += 1));
     (seen, scanner.between_frames())
 }
 
@@ -133,7 +133,7 @@ pub fn txn_footprint(message: &[u8]) -> usize {
 /// # Errors
 /// Returns grpc-go's error message if the value is malformed.
 pub fn deadline(text: &HeaderValue) -> Result<Option<Duration>, String> {
-    dispatch::deadline(Some(text))
+    dispatch::parse_grpc_timeout(Some(text))
 }
 
 /// Validates and normalizes a gRPC `content-type` header.
@@ -156,7 +156,7 @@ pub enum Decoded {
 }
 
 /// Returns the `/service/method` paths of all gRPC methods.
-pub fn methods<M: Member>() -> Vec<String> {
+pub fn methods<M: MemberApi>() -> Vec<String> {
     let of = |service: &'static Service<M>| service.methods.iter().map(|m| format!("/{}/{}", service.name, m.name));
     Service::<M>::ALL.iter().flat_map(of).collect()
 }
@@ -165,13 +165,13 @@ pub fn methods<M: Member>() -> Vec<String> {
 ///
 /// # Errors
 /// Fails if `bytes` is not a valid request message.
-pub fn request<M: Member>(member: &Arc<M>, path: &str, bytes: Bytes) -> Result<Decoded, DecodeError> {
+pub fn request<M: MemberApi>(member: &Arc<M>, path: &str, bytes: Bytes) -> Result<Decoded, DecodeError> {
     let Ok(method) = dispatch::find::<M>(path) else { return Ok(Decoded::Stream) };
     match &method.kind {
-        Kind::Asked(asked) => (asked.decode)(bytes).map(|request| Decoded::Request(Box::new(request))),
-        Kind::Served(serve) => {
+        Kind::Unary(codec) => (codec.decode)(bytes).map(|request| Decoded::Request(Box::new(request))),
+        Kind::UnaryService(serve) => {
             serve(&Services(member.clone()), Caller::default(), bytes, false).map(|_| Decoded::Served)
         }
-        Kind::Many(_) | Kind::Both(_) => Ok(Decoded::Stream),
+        Kind::ServerStreaming(_) | Kind::BidiStreaming(_) => Ok(Decoded::Stream),
     }
 }

@@ -1,21 +1,21 @@
 //! Routes HTTP requests to gRPC methods. Applies the checks of Go etcd's interceptors, parses deadlines, and returns grpc-go's error messages.
 
-use crate::answers::{Body, Terms, answered, refused};
-use crate::backend::{Caller, Member};
+use crate::response_body::{Body, StreamOptions, ok_response, error_response};
+use crate::member_api::{Caller, MemberApi};
 use crate::budget::{Claim, Owner};
-use crate::call::{Call, Step, Working};
+use crate::call::{Call, Step, ActiveCall};
 use crate::debug;
-use crate::ends::{End, late_status};
-use crate::gateway::Requests;
-use crate::messages::Messages;
+use crate::cancellation::{Cancellation, deadline_exceeded};
+use crate::gateway::RequestBody;
+use crate::messages::MessageReader;
 use crate::methods::{Kind, Method, Service};
-use crate::metrics::calls::{self, Counted};
-use crate::plain::{Offer, Web, plain};
+use crate::metrics::calls::{self, CallMetrics};
+use crate::plain::{Protocols, HttpConfig, serve_http};
 use crate::secure::Socket;
 use crate::serve::Limits;
 use crate::services::{Services, status};
-use crate::slow::Remembered;
-use crate::spans::Origin;
+use crate::slow_log::LogRecord;
+use crate::spans::SpanOrigin;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -32,16 +32,16 @@ const TRACE_MAX: usize = 512;
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// Server state shared by all calls on a network thread.
-pub(crate) struct Port<M> {
+pub(crate) struct ServerState<M> {
     pub services: Services<M>,
     pub limits: Limits,
-    pub web: Arc<Web>,
+    pub http: Arc<HttpConfig>,
     pub stop: watch::Receiver<bool>,
 }
 
 /// The addresses and TLS identity of a client connection.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Visitor {
+pub(crate) struct ConnectionInfo {
     pub is_encrypted: bool,
     /// The common name of the client certificate, if client certificate authentication is enabled.
     pub common_name: Option<String>,
@@ -53,83 +53,83 @@ pub(crate) struct Visitor {
     pub owner: Owner,
 }
 
-impl Visitor {
+impl ConnectionInfo {
     /// Returns the connection info of a connection without TLS.
-    pub fn plain(stream: &impl Socket) -> Visitor {
-        Visitor { remote: stream.remote().map(Arc::new), local: stream.local(), ..Visitor::default() }
+    pub fn plain(stream: &impl Socket) -> ConnectionInfo {
+        ConnectionInfo { remote: stream.remote().map(Arc::new), local: stream.local(), ..ConnectionInfo::default() }
     }
 }
 
 /// The hyper service that handles the requests of one connection.
-pub(crate) struct Door<M> {
-    pub port: Arc<Port<M>>,
-    pub offer: Offer,
-    pub visitor: Visitor,
+pub(crate) struct ConnectionHandler<M> {
+    pub server: Arc<ServerState<M>>,
+    pub protocols: Protocols,
+    pub conn: ConnectionInfo,
 }
 
-impl<M: Member> hyper::service::Service<Request<Incoming>> for Door<M> {
+impl<M: MemberApi> hyper::service::Service<Request<Incoming>> for ConnectionHandler<M> {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Call<M>;
 
     fn call(&self, request: Request<Incoming>) -> Call<M> {
-        if self.port.web.fields && request.version() == http::Version::HTTP_2 {
-            debug::fields::print(&request);
+        if self.server.http.log_headers && request.version() == http::Version::HTTP_2 {
+            debug::header_log::print(&request);
         }
-        dispatch(&self.port, self.offer, &self.visitor, request)
+        dispatch(&self.server, self.protocols, &self.conn, request)
     }
 }
 
 /// Routes a request to the gRPC or plain HTTP handler. On a shared port, cleartext HTTP/2 is gRPC and HTTP/1 is plain HTTP. With TLS, the content type of an HTTP/2 request decides.
-fn dispatch<M: Member>(port: &Arc<Port<M>>, offer: Offer, visitor: &Visitor, request: Request<Incoming>) -> Call<M> {
-    let says_so = || request.headers().get(CONTENT_TYPE).is_some_and(|v| v.as_bytes().starts_with(GRPC.as_bytes()));
-    let is_grpc = match offer {
+fn dispatch<M: MemberApi>(server: &Arc<ServerState<M>>, protocols: Protocols, conn: &ConnectionInfo, request: Request<Incoming>) -> Call<M> {
+    let has_grpc_content_type = || request.headers().get(CONTENT_TYPE).is_some_and(|v| v.as_bytes().starts_with(GRPC.as_bytes()));
+    let is_grpc = match protocols {
         // Never serve gRPC on these listeners, so that a client that may only scrape metrics cannot write.
-        Offer::Http | Offer::Metrics => false,
-        Offer::Grpc => true,
-        Offer::All => !visitor.is_encrypted || says_so(),
+        Protocols::Http | Protocols::Metrics => false,
+        Protocols::Grpc => true,
+        Protocols::All => !conn.is_encrypted || has_grpc_content_type(),
     };
     if request.version() != http::Version::HTTP_2 || !is_grpc {
-        return Call::boxed(plain(port.clone(), offer, visitor.clone(), request));
+        return Call::boxed(serve_http(server.clone(), protocols, conn.clone(), request));
     }
-    grpc(port, visitor, request, Requests::Network)
+    grpc(server, conn, request, RequestBody::Network)
 }
 
 /// Starts a gRPC call. `requests` converts the HTTP body into the call's request stream.
-pub(crate) fn grpc<M: Member, B>(
-    port: &Arc<Port<M>>,
-    visitor: &Visitor,
+pub(crate) fn grpc<M: MemberApi, B>(
+    server: &Arc<ServerState<M>>,
+    conn: &ConnectionInfo,
     request: Request<B>,
-    requests: impl FnOnce(B) -> Requests,
+    requests: impl FnOnce(B) -> RequestBody,
 ) -> Call<M> {
-    let fields = Fields::of(request.headers());
+    let fields = GrpcHeaders::parse(request.headers());
     let content_type = match grpc_content_type(fields.content_type) {
         Ok(content_type) => content_type,
-        Err(why) => return Call::answered(refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, GRPC, &why)),
+        Err(err) => return Call::ready(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, GRPC, &err)),
     };
-    match admit(port, visitor, &request, &fields) {
-        Ok(call) => begin(port, visitor, content_type, call, requests(request.into_body())),
-        Err((code, why)) => Call::answered(refused(code, content_type, &why)),
+    match admit(server, conn, &request, &fields) {
+        Ok(call) => start_call(server, conn, content_type, call, requests(request.into_body())),
+        Err((code, err)) => Call::ready(error_response(code, content_type, &err)),
     }
 }
 
 /// A call that passed the header checks.
-struct Admitted<M: Member> {
+struct Admitted<M: MemberApi> {
     method: &'static Method<M>,
-    counted: Option<Counted>,
+    call_metrics: Option<CallMetrics>,
     caller: Caller,
     /// The `grpc-timeout` of the call, relative to now.
-    limit: Option<Duration>,
+    timeout: Option<Duration>,
     /// Whether to compress responses. As in grpc-go, this follows the request's `grpc-encoding` and ignores the encodings that the client accepts.
     gzip: bool,
-    wants_leader: bool,
+    requires_leader: bool,
 }
 
-fn admit<M: Member, B>(
-    port: &Port<M>,
-    visitor: &Visitor,
+fn admit<M: MemberApi, B>(
+    server: &ServerState<M>,
+    conn: &ConnectionInfo,
     request: &Request<B>,
-    fields: &Fields<'_>,
+    fields: &GrpcHeaders<'_>,
 ) -> Result<Admitted<M>, (StatusCode, Status)> {
     if request.method() != http::Method::POST {
         let text =
@@ -138,60 +138,60 @@ fn admit<M: Member, B>(
     }
     // grpc-go treats a query string as part of the method name.
     let path = request.uri().path_and_query().map_or("", |path| path.as_str());
-    let fine = |why| (StatusCode::OK, why);
-    let (number, method) = numbered(path).map_err(fine)?;
-    let mut counted = Counted::begin(number);
-    calls::by_version(method.kind.is_stream(), fields.version.and_then(text));
-    let (follow, spans) = (port.web.traces || port.web.spans.is_some(), port.web.spans.as_deref());
-    if let Some(counted) = counted.as_mut().filter(|_| follow) {
-        let limit = deadline(fields.timeout).ok().flatten();
-        counted.follow(spans, &fields.origin(visitor), visitor.remote.as_deref(), limit);
+    let with_http_ok = |err| (StatusCode::OK, err);
+    let (index, method) = find_indexed(path).map_err(with_http_ok)?;
+    let mut call_metrics = CallMetrics::begin(index);
+    calls::count_client_version(method.kind.is_stream(), fields.version.and_then(text));
+    let (is_traced, tracer) = (server.http.traces || server.http.tracer.is_some(), server.http.tracer.as_deref());
+    if let Some(call_metrics) = call_metrics.as_mut().filter(|_| is_traced) {
+        let timeout = parse_grpc_timeout(fields.timeout).ok().flatten();
+        call_metrics.start_tracing(tracer, &fields.origin(conn), conn.remote.as_deref(), timeout);
     }
-    let checked = check(port, method, fields).map_err(fine).and_then(|()| {
-        let malformed = |why| Status::internal(format!("malformed grpc-timeout: {why}"));
-        deadline(fields.timeout).map_err(|why| (StatusCode::BAD_REQUEST, malformed(why)))
+    let checked = check(server, method, fields).map_err(with_http_ok).and_then(|()| {
+        let malformed = |err| Status::internal(format!("malformed grpc-timeout: {err}"));
+        parse_grpc_timeout(fields.timeout).map_err(|err| (StatusCode::BAD_REQUEST, malformed(err)))
     });
     // Do not start a call whose deadline has already expired.
     let checked =
-        checked.and_then(|limit| if limit == Some(Duration::ZERO) { Err(fine(late_status())) } else { Ok(limit) });
-    if let (Err((_, why)), Some(counted)) = (&checked, &mut counted) {
-        counted.fail(why);
+        checked.and_then(|timeout| if timeout == Some(Duration::ZERO) { Err(with_http_ok(deadline_exceeded())) } else { Ok(timeout) });
+    if let (Err((_, err)), Some(call_metrics)) = (&checked, &mut call_metrics) {
+        call_metrics.fail(err);
     }
-    let (gzip, wants_leader) = (fields.gzip(), fields.wants_leader());
-    let span = counted.as_ref().and_then(Counted::span);
-    let caller = Caller { common_name: fields.common_name(visitor), span, ..fields.caller() };
-    Ok(Admitted { method, counted, caller, limit: checked?, gzip, wants_leader })
+    let (gzip, requires_leader) = (fields.gzip(), fields.requires_leader());
+    let span = call_metrics.as_ref().and_then(CallMetrics::span);
+    let caller = Caller { common_name: fields.common_name(conn), span, ..fields.caller() };
+    Ok(Admitted { method, call_metrics, caller, timeout: checked?, gzip, requires_leader })
 }
 
-fn begin<M: Member>(
-    port: &Arc<Port<M>>,
-    visitor: &Visitor,
+fn start_call<M: MemberApi>(
+    server: &Arc<ServerState<M>>,
+    conn: &ConnectionInfo,
     content_type: HeaderValue,
     call: Admitted<M>,
-    body: Requests,
+    body: RequestBody,
 ) -> Call<M> {
-    let Admitted { method, counted, caller, limit, gzip, wants_leader } = call;
-    let stop = method.endless.then(|| port.stop.clone());
+    let Admitted { method, call_metrics, caller, timeout, gzip, requires_leader } = call;
+    let stop = method.long_lived.then(|| server.stop.clone());
     let leader =
-        (wants_leader && method.kind.is_stream()).then(|| (port.services.0.leader_known(), port.limits.leaderless()));
-    let end = End::new(limit, stop, leader);
-    crate::courtesy::note_call();
-    let meter = counted.as_ref().map(Counted::meter);
-    let messages = Messages::new(body, &visitor.owner, port.limits.max_message(), gzip).counted_by(meter);
-    if let Kind::Both(stream) = &method.kind {
+        (requires_leader && method.kind.is_stream()).then(|| (server.services.0.leader_known(), server.limits.no_leader_timeout()));
+    let cancellation = Cancellation::new(timeout, stop, leader);
+    crate::throttle::record_call();
+    let meter = call_metrics.as_ref().map(CallMetrics::meter);
+    let messages = MessageReader::new(body, &conn.owner, server.limits.max_message(), gzip).with_meter(meter);
+    if let Kind::BidiStreaming(stream) = &method.kind {
         let body =
-            stream(&port.services, caller, messages, Terms { gzip, end, claim: Claim::new(&visitor.owner), counted });
-        return Call::opened(answered(content_type, gzip, body));
+            stream(&server.services, caller, messages, StreamOptions { gzip, cancellation, claim: Claim::new(&conn.owner), call_metrics });
+        return Call::streaming(ok_response(content_type, gzip, body));
     }
     let step = Step::Reading { caller, first: None };
-    let (port, end) = (port.clone(), Some(end));
-    let told = Remembered::of(visitor.remote.clone());
-    Call::working(Working { port, method, content_type, gzip, end, counted, told, asked: None, messages, step })
+    let (server, cancellation) = (server.clone(), Some(cancellation));
+    let log_record = LogRecord::new(conn.remote.clone());
+    Call::active(ActiveCall { server, method, content_type, gzip, cancellation, call_metrics, log_record, request_kind: None, messages, step })
 }
 
 /// The request headers that affect a gRPC call. If a header is repeated, the first value is used.
 #[derive(Default)]
-struct Fields<'a> {
+struct GrpcHeaders<'a> {
     content_type: Option<&'a HeaderValue>,
     encoding: Option<&'a HeaderValue>,
     timeout: Option<&'a HeaderValue>,
@@ -205,10 +205,10 @@ struct Fields<'a> {
     tracestate: Option<&'a HeaderValue>,
 }
 
-impl Fields<'_> {
+impl GrpcHeaders<'_> {
     /// Extracts the relevant headers in a single pass, which is faster than a lookup for each.
-    fn of(headers: &HeaderMap) -> Fields<'_> {
-        let mut fields = Fields::default();
+    fn parse(headers: &HeaderMap) -> GrpcHeaders<'_> {
+        let mut fields = GrpcHeaders::default();
         for (name, value) in headers {
             let field = match name.as_str() {
                 "content-type" => &mut fields.content_type,
@@ -233,21 +233,21 @@ impl Fields<'_> {
     }
 
     /// Returns the trace context and server address for the call's span.
-    fn origin(&self, visitor: &Visitor) -> Origin<'_> {
+    fn origin(&self, conn: &ConnectionInfo) -> SpanOrigin<'_> {
         let short = |value: &&HeaderValue| value.len() <= TRACE_MAX;
-        Origin {
-            server: visitor.local,
+        SpanOrigin {
+            server: conn.local,
             traceparent: self.traceparent.filter(short).and_then(text),
             tracestate: self.tracestate.filter(short).and_then(text),
         }
     }
 
     /// Returns the user name from the client certificate. Calls from a gateway have none, because the certificate is the gateway's own.
-    fn common_name(&self, visitor: &Visitor) -> Option<String> {
-        if self.gateway.is_some() { None } else { visitor.common_name.clone() }
+    fn common_name(&self, conn: &ConnectionInfo) -> Option<String> {
+        if self.gateway.is_some() { None } else { conn.common_name.clone() }
     }
 
-    fn wants_leader(&self) -> bool {
+    fn requires_leader(&self) -> bool {
         self.leader.is_some_and(|v| v.as_bytes() == b"true")
     }
 
@@ -278,21 +278,21 @@ pub(crate) fn grpc_content_type(value: Option<&HeaderValue>) -> Result<HeaderVal
     }
     let given = value.and_then(text).unwrap_or("");
     let lower = given.to_ascii_lowercase();
-    let spelled = match lower.strip_prefix("application/grpc").map(|rest| rest.split_at_checked(1)) {
+    let normalized = match lower.strip_prefix("application/grpc").map(|rest| rest.split_at_checked(1)) {
         Some(None) => Some(GRPC),
         Some(Some(("+" | ";", subtype))) => HeaderValue::from_str(&format!("application/grpc+{subtype}")).ok(),
         _ => None,
     };
-    spelled.ok_or_else(|| Status::invalid_argument(format!("invalid gRPC request content-type {given:?}")))
+    normalized.ok_or_else(|| Status::invalid_argument(format!("invalid gRPC request content-type {given:?}")))
 }
 
 /// Looks up the gRPC method for the path `/service/method`.
-pub(crate) fn find<M: Member>(path: &str) -> Result<&'static Method<M>, Status> {
-    numbered(path).map(|(_, method)| method)
+pub(crate) fn find<M: MemberApi>(path: &str) -> Result<&'static Method<M>, Status> {
+    find_indexed(path).map(|(_, method)| method)
 }
 
 /// Looks up the gRPC method for `path`, and also returns its index among the methods of all services.
-fn numbered<M: Member>(path: &str) -> Result<(usize, &'static Method<M>), Status> {
+fn find_indexed<M: MemberApi>(path: &str) -> Result<(usize, &'static Method<M>), Status> {
     let name = path.strip_prefix('/').unwrap_or(path).rsplit_once('/');
     let Some((service, method)) = name else {
         return Err(Status::unimplemented(format!("malformed method name: {path:?}")));
@@ -305,12 +305,12 @@ fn numbered<M: Member>(path: &str) -> Result<(usize, &'static Method<M>), Status
     });
     let Some(known) = known else { return Err(Status::unimplemented(format!("unknown service {service}"))) };
     let unknown = || Status::unimplemented(format!("unknown method {method} for service {service}"));
-    let at = known.methods.iter().position(|known| known.name == method).ok_or_else(unknown)?;
-    Ok((before + at, &known.methods[at]))
+    let position = known.methods.iter().position(|known| known.name == method).ok_or_else(unknown)?;
+    Ok((before + position, &known.methods[position]))
 }
 
 /// Rejects a call with an unknown encoding or an invalid client API version, a call that a learner does not serve, and a call that requires a leader when there is none.
-fn check<M: Member>(port: &Port<M>, method: &Method<M>, fields: &Fields<'_>) -> Result<(), Status> {
+fn check<M: MemberApi>(server: &ServerState<M>, method: &Method<M>, fields: &GrpcHeaders<'_>) -> Result<(), Status> {
     if let Some(encoding) = fields.encoding
         && !matches!(encoding.as_bytes(), b"gzip" | b"identity" | b"")
     {
@@ -318,15 +318,15 @@ fn check<M: Member>(port: &Port<M>, method: &Method<M>, fields: &Fields<'_>) -> 
         let text = format!("grpc: Decompressor is not installed for grpc-encoding \"{encoding}\"");
         return Err(Status::unimplemented(text));
     }
-    if !method.learner && port.services.0.is_learner() {
+    if !method.learner_allowed && server.services.0.is_learner() {
         return Err(status(&api::Error::NotSupportedForLearner));
     }
     if fields.version.is_some_and(|v| std::str::from_utf8(v.as_bytes()).is_err()) {
         return Err(status(&api::Error::InvalidClientAPIVersion));
     }
     // Skip the leader check during startup. A client that reconnects to a restarted member would treat the error as final and close its watch.
-    let member = &port.services.0;
-    if fields.wants_leader() && !*member.leader_known().borrow() && !member.is_coming_up() {
+    let member = &server.services.0;
+    if fields.requires_leader() && !*member.leader_known().borrow() && !member.is_starting() {
         return Err(status(&api::Error::NoLeader));
     }
     Ok(())
@@ -336,7 +336,7 @@ fn check<M: Member>(port: &Port<M>, method: &Method<M>, fields: &Fields<'_>) -> 
 ///
 /// # Errors
 /// Returns grpc-go's error message if the value is malformed.
-pub fn deadline(value: Option<&HeaderValue>) -> Result<Option<Duration>, String> {
+pub fn parse_grpc_timeout(value: Option<&HeaderValue>) -> Result<Option<Duration>, String> {
     let Some(value) = value else { return Ok(None) };
     let text = String::from_utf8_lossy(value.as_bytes());
     if text.len() < 2 {
@@ -370,78 +370,78 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_has_its_meter() {
-        use crate::call::tests::Fake;
-        let names: Vec<_> = crate::decoders::methods::<Fake>();
+    fn metrics_table_matches_method_table() {
+        use crate::call::tests::FakeMember;
+        let names: Vec<_> = crate::decoders::methods::<FakeMember>();
         assert_eq!(calls::names(), names);
-        for (number, name) in names.iter().enumerate() {
-            let (found, method) = numbered::<Fake>(name).unwrap();
-            assert_eq!(found, number);
+        for (index, name) in names.iter().enumerate() {
+            let (found, method) = find_indexed::<FakeMember>(name).unwrap();
+            assert_eq!(found, index);
             let kind = match method.kind {
-                Kind::Asked(_) | Kind::Served(_) => "unary",
-                Kind::Many(_) => "server_stream",
-                Kind::Both(_) => "bidi_stream",
+                Kind::Unary(_) | Kind::UnaryService(_) => "unary",
+                Kind::ServerStreaming(_) => "server_stream",
+                Kind::BidiStreaming(_) => "bidi_stream",
             };
-            assert_eq!(calls::kind(number), kind, "{name}");
+            assert_eq!(calls::kind(index), kind, "{name}");
         }
     }
 
     #[test]
     fn timeouts_have_at_most_eight_digits_and_a_unit() {
-        let parse = |text: &'static str| deadline(Some(&HeaderValue::from_bytes(text.as_bytes()).unwrap()));
+        let parse = |text: &'static str| parse_grpc_timeout(Some(&HeaderValue::from_bytes(text.as_bytes()).unwrap()));
         assert_eq!(parse("5S"), Ok(Some(Duration::from_secs(5))));
         assert_eq!(parse("1500m"), Ok(Some(Duration::from_millis(1500))));
         assert_eq!(parse("99999999H"), Ok(Some(Duration::from_secs(99_999_999 * 3600))));
-        assert_eq!(deadline(None), Ok(None));
+        assert_eq!(parse_grpc_timeout(None), Ok(None));
         for bad in ["", "S", "5x", "123456789S", "+5S", "-5S", "1 S", "\u{e9}"] {
             assert!(parse(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn content_types_are_answered_in_grpc_gos_spelling() {
-        let spelled = |text: &str| grpc_content_type(Some(&HeaderValue::from_str(text).unwrap()));
-        for (given, answered) in [
+    fn content_type_is_normalized_like_grpc_go() {
+        let normalized = |text: &str| grpc_content_type(Some(&HeaderValue::from_str(text).unwrap()));
+        for (given, expected) in [
             ("application/grpc", "application/grpc"),
             ("Application/gRPC", "application/grpc"),
             ("application/grpc+Proto", "application/grpc+proto"),
             ("application/grpc;proto", "application/grpc+proto"),
         ] {
-            assert_eq!(spelled(given).unwrap(), answered);
+            assert_eq!(normalized(given).unwrap(), expected);
         }
         for bad in ["", "application/grpcs", "text/plain"] {
             let text = format!("invalid gRPC request content-type {bad:?}");
-            assert_eq!(spelled(bad).unwrap_err().message(), text);
+            assert_eq!(normalized(bad).unwrap_err().message(), text);
         }
     }
 
     #[test]
-    fn a_gateways_certificate_names_nobody() {
-        let visitor = Visitor { common_name: Some("etcd".into()), ..Visitor::default() };
+    fn gateway_certificate_does_not_identify_a_user() {
+        let conn = ConnectionInfo { common_name: Some("etcd".into()), ..ConnectionInfo::default() };
         let mut headers = HeaderMap::new();
-        assert_eq!(Fields::of(&headers).common_name(&visitor).as_deref(), Some("etcd"));
+        assert_eq!(GrpcHeaders::parse(&headers).common_name(&conn).as_deref(), Some("etcd"));
         headers.insert("grpcgateway-accept", HeaderValue::from_static("*/*"));
-        assert_eq!(Fields::of(&headers).common_name(&visitor), None);
+        assert_eq!(GrpcHeaders::parse(&headers).common_name(&conn), None);
     }
 
     #[test]
-    fn headers_of_traces_are_short() {
+    fn oversized_trace_headers_are_ignored() {
         let mut headers = HeaderMap::new();
         headers.insert("traceparent", HeaderValue::from_static("00-1-2-01"));
         headers.insert("tracestate", HeaderValue::from_str(&"a=b,".repeat(1000)).unwrap());
-        let fields = Fields::of(&headers);
-        let origin = fields.origin(&Visitor::default());
+        let fields = GrpcHeaders::parse(&headers);
+        let origin = fields.origin(&ConnectionInfo::default());
         assert_eq!((origin.traceparent, origin.tracestate), (Some("00-1-2-01"), None));
     }
 
     #[test]
-    fn of_a_field_that_comes_twice_the_first_counts() {
+    fn first_value_of_repeated_header_is_used() {
         let mut headers = HeaderMap::new();
         for (name, value) in [("token", "one"), ("token", "two"), ("authorization", "Bearer three")] {
             headers.append(name, HeaderValue::from_static(value));
         }
-        assert_eq!(Fields::of(&headers).caller().token.as_deref(), Some("one"));
+        assert_eq!(GrpcHeaders::parse(&headers).caller().token.as_deref(), Some("one"));
         headers.remove("token");
-        assert_eq!(Fields::of(&headers).caller().token.as_deref(), Some("three"));
+        assert_eq!(GrpcHeaders::parse(&headers).caller().token.as_deref(), Some("three"));
     }
 }

@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_found_however_the_bytes_are_cut() {
+    fn scanner_finds_frames_at_any_chunk_size() {
         let mut bytes = Vec::new();
         for (kind, flags, stream, len) in
             [(4, 0, 0, 12), (1, 5, 0x8000_0001, 300), (0, 1, 3, 0), (3, 0, 3, 4), (7, 0, 0, 50)]

@@ -11,22 +11,22 @@ use tonic::Status;
 const LEVEL: u32 = 6;
 
 /// Decompresses a message, and fails as soon as the output exceeds `limit` bytes.
-pub(crate) fn inflate(packed: &[u8], limit: usize) -> Result<Bytes, Status> {
+pub(crate) fn inflate(compressed: &[u8], limit: usize) -> Result<Bytes, Status> {
     let mut plain = Vec::new();
-    let mut unzip = MultiGzDecoder::new(packed);
-    let outcome = (&mut unzip).take(limit as u64 + 1).read_to_end(&mut plain);
-    match outcome {
+    let mut unzip = MultiGzDecoder::new(compressed);
+    let result = (&mut unzip).take(limit as u64 + 1).read_to_end(&mut plain);
+    match result {
         Ok(_) if plain.len() > limit => Err(Status::resource_exhausted(format!(
             "grpc: received message after decompression larger than max {limit}"
         ))),
         Ok(_) => Ok(plain.into()),
         Err(e) if unzip.header().is_none() => {
-            let why = match e.kind() {
-                _ if packed.is_empty() => "EOF",
+            let reason = match e.kind() {
+                _ if compressed.is_empty() => "EOF",
                 io::ErrorKind::UnexpectedEof => "unexpected EOF",
                 _ => "gzip: invalid header",
             };
-            Err(Status::internal(format!("grpc: failed to decompress the message: {why}")))
+            Err(Status::internal(format!("grpc: failed to decompress the message: {reason}")))
         }
         Err(e) => Err(Status::internal(format!("grpc: failed to read decompressed data: {e}"))),
     }

@@ -12,17 +12,17 @@
 //! * A connection and its streams stay on the runtime that accepted it.
 //! * Status codes and error messages are identical to those of Go etcd and grpc-go, because clients match on them.
 
-mod answers;
-mod backend;
+mod response_body;
+mod member_api;
 mod budget;
 mod call;
 mod concurrency;
-mod courtesy;
+mod throttle;
 mod debug;
 #[doc(hidden)]
 pub mod decoders;
 mod dispatch;
-mod ends;
+mod cancellation;
 mod footprint;
 mod frames;
 mod gateway;
@@ -37,28 +37,28 @@ mod methods;
 pub mod metrics;
 pub mod peer;
 mod plain;
-mod policed;
+mod conn_policy;
 mod relay;
 mod responses;
-mod secrets;
+mod redact;
 mod secure;
 mod serve;
 mod services;
-mod slow;
+mod slow_log;
 mod spans;
 mod streams;
 mod watch_ledger;
 
-pub use backend::{Answer, Caller, Member, Pieces, Told, WatchStream};
+pub use member_api::{ResponseReceiver, Caller, MemberApi, ChunkStream, WatchOutput, WatchStream};
 pub use budget::{Account, Charge, Owner};
 pub use debug::profiles;
-pub use dispatch::{bare_token, deadline};
+pub use dispatch::{bare_token, parse_grpc_timeout};
 pub use footprint::watcher_footprint;
-pub use plain::{Offer, Web};
-pub use relay::{Answering, Metered, Relay, relay};
+pub use plain::{Protocols, HttpConfig};
+pub use relay::{RelayFuture, Metered, Relay, relay};
 pub use responses::{StreamStep, Unsent};
-pub use secrets::{command_line, shown};
-pub use secure::{Guard, Security};
-pub use serve::{Connection, Limits, Listener, Places, accept, serve};
-pub use slow::{range_text, txn_text};
-pub use spans::{Attribute, Origin, Span, Spans};
+pub use redact::{command_line, redact_flag_value};
+pub use secure::{TlsPolicy, Security};
+pub use serve::{Connection, Limits, Listener, ConnectionLimit, accept, serve};
+pub use slow_log::{range_text, txn_text};
+pub use spans::{Attribute, SpanOrigin, Span, CallTracer};

@@ -7,7 +7,7 @@
 //! A message within a single frame is returned as a slice of that frame. Otherwise, frames are copied into a buffer, which holds at most one message plus one frame. A message counts against the [budget](crate::budget) until the next one is requested or the call ends.
 
 use crate::budget::{Claim, Owner, SMALL};
-use crate::gateway::Requests;
+use crate::gateway::RequestBody;
 use crate::metrics::calls::Meter;
 use crate::serve::STREAM_WINDOW;
 use bytes::Bytes;
@@ -18,20 +18,20 @@ use std::task::{Context, Poll};
 use tonic::Status;
 
 /// Size in bytes of a gRPC message prefix: the compressed flag and the length.
-pub(crate) const PREFIX: usize = 5;
+pub(crate) const PREFIX_LEN: usize = 5;
 
 /// An error while reading the next request message.
 #[derive(Debug)]
-pub(crate) enum Unread {
+pub(crate) enum ReadError {
     /// The body ended in the middle of a message. The status code for this depends on the kind of call.
-    Cut,
-    Refused(Status),
+    Truncated,
+    Rejected(Status),
 }
 
 /// Reads the gRPC messages of a request body.
-pub(crate) struct Messages<B = Requests> {
+pub(crate) struct MessageReader<B = RequestBody> {
     body: B,
-    held: Held,
+    buffer: ReadBuffer,
     claim: Claim,
     /// Maximum size of a message in bytes, both before and after decompression.
     limit: usize,
@@ -42,20 +42,20 @@ pub(crate) struct Messages<B = Requests> {
 }
 
 /// Received bytes that have not been returned as a message yet.
-enum Held {
+enum ReadBuffer {
     /// The remainder of a single frame, which may be empty.
     Frame(Bytes),
-    Gathered(Vec<u8>),
+    Joined(Vec<u8>),
 }
 
-impl<B> Messages<B> {
-    pub fn new(body: B, owner: &Owner, limit: usize, gzip: bool) -> Messages<B> {
-        Messages { body, held: Held::Frame(Bytes::new()), claim: Claim::new(owner), limit, gzip, meter: None }
+impl<B> MessageReader<B> {
+    pub fn new(body: B, owner: &Owner, limit: usize, gzip: bool) -> MessageReader<B> {
+        MessageReader { body, buffer: ReadBuffer::Frame(Bytes::new()), claim: Claim::new(owner), limit, gzip, meter: None }
     }
 
     /// Sets the meter that counts received messages.
-    pub fn counted_by(self, meter: Option<Meter>) -> Messages<B> {
-        Messages { meter, ..self }
+    pub fn with_meter(self, meter: Option<Meter>) -> MessageReader<B> {
+        MessageReader { meter, ..self }
     }
 
     /// Counts `bytes` for the last message, in place of its encoded size, until the next message is requested.
@@ -63,7 +63,7 @@ impl<B> Messages<B> {
     /// # Errors
     /// As [`Claim::hold`].
     pub fn hold(&mut self, bytes: usize) -> Result<(), Status> {
-        self.claim.hold(bytes + self.held.bytes().len())
+        self.claim.hold(bytes + self.buffer.bytes().len())
     }
 
     /// Takes over the claim of the last message.
@@ -77,21 +77,21 @@ impl<B> Messages<B> {
     }
 }
 
-impl<B> Messages<B>
+impl<B> MessageReader<B>
 where
     B: Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin,
 {
     /// Polls for the next decompressed message, or `None` at the end of the body. No message follows an error.
-    pub fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Unread>> {
-        self.poll_another(0, cx)
+    pub fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, ReadError>> {
+        self.poll_message_retaining(0, cx)
     }
 
     /// Like `poll_message`, but also charges the budget for `retained` bytes of earlier messages that the caller still holds.
-    pub fn poll_another(&mut self, kept: usize, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Unread>> {
+    pub fn poll_message_retaining(&mut self, retained: usize, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, ReadError>> {
         loop {
-            let message = self.split().map_err(Unread::Refused)?;
-            let bytes = kept + message.as_ref().map_or(0, Bytes::len) + self.held.bytes().len();
-            self.claim.hold(bytes).map_err(Unread::Refused)?;
+            let message = self.split().map_err(ReadError::Rejected)?;
+            let bytes = retained + message.as_ref().map_or(0, Bytes::len) + self.buffer.bytes().len();
+            self.claim.hold(bytes).map_err(ReadError::Rejected)?;
             if let Some(message) = message {
                 self.claim.renew();
                 if let Some(meter) = self.meter {
@@ -100,18 +100,18 @@ where
                 return Poll::Ready(Ok(Some(message)));
             }
             let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
-                return self.claim.poll_overdue(cx).map(|why| Err(Unread::Refused(why)));
+                return self.claim.poll_overdue(cx).map(|err| Err(ReadError::Rejected(err)));
             };
             let data = match frame {
                 Some(Ok(frame)) => frame.into_data().ok(),
-                Some(Err(e)) => return Poll::Ready(Err(Unread::Refused(body_error(e.into())))),
+                Some(Err(e)) => return Poll::Ready(Err(ReadError::Rejected(body_error(e.into())))),
                 None => None,
             };
             match data {
-                Some(data) => self.held.add(data),
+                Some(data) => self.buffer.add(data),
                 // As in grpc-go, an incomplete prefix counts as a clean end of the stream.
-                None if self.held.bytes().len() < PREFIX => return Poll::Ready(Ok(None)),
-                None => return Poll::Ready(Err(Unread::Cut)),
+                None if self.buffer.bytes().len() < PREFIX_LEN => return Poll::Ready(Ok(None)),
+                None => return Poll::Ready(Err(ReadError::Truncated)),
             }
         }
     }
@@ -143,28 +143,28 @@ where
     /// more than [`SMALL`] bytes behind is therefore charged for the whole window.
     pub async fn stalled(&mut self) -> Status {
         std::future::poll_fn(|cx| {
-            while self.held.bytes().len() <= SMALL {
+            while self.buffer.bytes().len() <= SMALL {
                 match Pin::new(&mut self.body).poll_frame(cx) {
-                    Poll::Ready(Some(Ok(frame))) => self.held.add(frame.into_data().unwrap_or_default()),
+                    Poll::Ready(Some(Ok(frame))) => self.buffer.add(frame.into_data().unwrap_or_default()),
                     Poll::Ready(Some(Err(e))) => return Poll::Ready(body_error(e.into())),
                     Poll::Ready(None) | Poll::Pending => break,
                 }
             }
-            match self.hold(if self.held.bytes().len() > SMALL { STREAM_WINDOW as usize } else { 0 }) {
+            match self.hold(if self.buffer.bytes().len() > SMALL { STREAM_WINDOW as usize } else { 0 }) {
                 Ok(()) => self.claim.poll_overdue(cx),
-                Err(why) => Poll::Ready(why),
+                Err(err) => Poll::Ready(err),
             }
         })
         .await
     }
 
-    pub async fn message(&mut self) -> Result<Option<Bytes>, Unread> {
+    pub async fn message(&mut self) -> Result<Option<Bytes>, ReadError> {
         std::future::poll_fn(|cx| self.poll_message(cx)).await
     }
 
     /// Removes and returns the first buffered message, if it is complete.
     fn split(&mut self) -> Result<Option<Bytes>, Status> {
-        let Some((&[flag, ref length @ ..], rest)) = self.held.bytes().split_first_chunk::<PREFIX>() else {
+        let Some((&[flag, ref length @ ..], rest)) = self.buffer.bytes().split_first_chunk::<PREFIX_LEN>() else {
             return Ok(None);
         };
         let length = u32::from_be_bytes(*length) as usize;
@@ -181,7 +181,7 @@ where
         if rest.len() < length {
             return Ok(None);
         }
-        let message = self.held.take(PREFIX + length).slice(PREFIX..);
+        let message = self.buffer.take(PREFIX_LEN + length).slice(PREFIX_LEN..);
         if flag == 0 { Ok(Some(message)) } else { crate::gzip::inflate(&message, self.limit).map(Some) }
     }
 }
@@ -194,32 +194,32 @@ fn body_error(error: Box<dyn Error + Send + Sync>) -> Status {
     }
 }
 
-impl Held {
+impl ReadBuffer {
     fn bytes(&self) -> &[u8] {
         match self {
-            Held::Frame(bytes) => bytes,
-            Held::Gathered(bytes) => bytes,
+            ReadBuffer::Frame(bytes) => bytes,
+            ReadBuffer::Joined(bytes) => bytes,
         }
     }
 
     fn add(&mut self, data: Bytes) {
         match self {
-            Held::Frame(bytes) if bytes.is_empty() => *bytes = data,
-            Held::Frame(bytes) => *self = Held::Gathered([&bytes[..], &data[..]].concat()),
-            Held::Gathered(bytes) => bytes.extend_from_slice(&data),
+            ReadBuffer::Frame(bytes) if bytes.is_empty() => *bytes = data,
+            ReadBuffer::Frame(bytes) => *self = ReadBuffer::Joined([&bytes[..], &data[..]].concat()),
+            ReadBuffer::Joined(bytes) => bytes.extend_from_slice(&data),
         }
     }
 
     /// Removes and returns the first `n` bytes. The buffer must hold at least `n` bytes.
     fn take(&mut self, n: usize) -> Bytes {
         let mut first = match self {
-            Held::Frame(bytes) => std::mem::take(bytes),
-            Held::Gathered(bytes) => Bytes::from(std::mem::take(bytes)),
+            ReadBuffer::Frame(bytes) => std::mem::take(bytes),
+            ReadBuffer::Joined(bytes) => Bytes::from(std::mem::take(bytes)),
         };
         let rest = first.split_off(n);
         // Copy a small remainder. It would otherwise keep a large buffer alive that the budget no longer counts.
-        let is_little = n > SMALL && rest.len() < n;
-        *self = Held::Frame(if is_little { Bytes::copy_from_slice(&rest) } else { rest });
+        let should_copy = n > SMALL && rest.len() < n;
+        *self = ReadBuffer::Frame(if should_copy { Bytes::copy_from_slice(&rest) } else { rest });
         first
     }
 }

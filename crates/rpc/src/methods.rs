@@ -1,8 +1,8 @@
 //! The table of all gRPC services and methods, with their decoders and handlers. Any other method is rejected as unknown.
 
-use crate::answers::{Body, Terms, frame};
-use crate::backend::{Caller, Member};
-use crate::messages::Messages;
+use crate::response_body::{Body, StreamOptions, frame};
+use crate::member_api::{Caller, MemberApi};
+use crate::messages::MessageReader;
 use crate::services::{Services, unexpected};
 use api::pb::{etcdserverpb as pb, grpc_health_v1 as health, v3electionpb as elect, v3lockpb as lock};
 use api::wire::{self, DecodeError};
@@ -12,19 +12,19 @@ use std::pin::Pin;
 use tonic::Status;
 
 /// A future that produces the length-prefixed response of a service implemented in this crate.
-pub(crate) type Work = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
+pub(crate) type ServiceFuture = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
 
-pub(crate) struct Service<M: Member> {
+pub(crate) struct Service<M: MemberApi> {
     pub name: &'static str,
     pub methods: &'static [Method<M>],
 }
 
-pub(crate) struct Method<M: Member> {
+pub(crate) struct Method<M: MemberApi> {
     pub name: &'static str,
     /// Whether the call can stay open indefinitely, so that a shutdown has to cancel it.
-    pub endless: bool,
+    pub long_lived: bool,
     /// Whether a learner serves this method.
-    pub learner: bool,
+    pub learner_allowed: bool,
     /// Where the method is authorized. Every method must declare this, so that none is left unprotected by accident.
     pub access: Access,
     pub kind: Kind<M>,
@@ -36,62 +36,62 @@ pub(crate) enum Access {
     /// Authorized by the table in `server::access`, which covers every request type.
     Table,
     /// Each watcher of the stream is authorized for its key range.
-    Watches,
+    PerWatcher,
     /// Authorized by the internal calls that the method makes with the caller's credentials.
-    Calls,
+    Delegated,
     /// Needs no authorization, because the method exposes no user data.
     Open,
 }
 
-pub(crate) enum Kind<M: Member> {
+pub(crate) enum Kind<M: MemberApi> {
     /// A unary method that the member handles.
-    Asked(Asked),
+    Unary(UnaryCodec),
     /// A unary method that a service of this crate handles.
-    Served(fn(&Services<M>, Caller, Bytes, bool) -> Result<Work, DecodeError>),
+    UnaryService(fn(&Services<M>, Caller, Bytes, bool) -> Result<ServiceFuture, DecodeError>),
     /// A method with one request and a stream of responses.
-    Many(fn(&Services<M>, Caller, Bytes, Terms) -> Result<Body, DecodeError>),
+    ServerStreaming(fn(&Services<M>, Caller, Bytes, StreamOptions) -> Result<Body, DecodeError>),
     /// A method with streams of both requests and responses.
-    Both(fn(&Services<M>, Caller, Messages, Terms) -> Body),
+    BidiStreaming(fn(&Services<M>, Caller, MessageReader, StreamOptions) -> Body),
 }
 
 /// The request decoder and response encoder of a unary method. The encoder's flag enables gzip.
-pub(crate) struct Asked {
+pub(crate) struct UnaryCodec {
     pub decode: fn(Bytes) -> Result<Request, DecodeError>,
     pub encode: fn(Response, bool) -> Result<Body, Status>,
 }
 
-impl<M: Member> Kind<M> {
+impl<M: MemberApi> Kind<M> {
     pub fn is_stream(&self) -> bool {
-        matches!(self, Kind::Many(_) | Kind::Both(_))
+        matches!(self, Kind::ServerStreaming(_) | Kind::BidiStreaming(_))
     }
 }
 
-impl<M: Member> Method<M> {
+impl<M: MemberApi> Method<M> {
     const fn new(name: &'static str, access: Access, kind: Kind<M>) -> Method<M> {
-        Method { name, endless: false, learner: false, access, kind }
+        Method { name, long_lived: false, learner_allowed: false, access, kind }
     }
 
-    const fn endless(name: &'static str, access: Access, kind: Kind<M>) -> Method<M> {
-        Method { name, endless: true, learner: false, access, kind }
+    const fn long_lived(name: &'static str, access: Access, kind: Kind<M>) -> Method<M> {
+        Method { name, long_lived: true, learner_allowed: false, access, kind }
     }
 
     /// Allows this method on learners. For Range, the member itself rejects requests that are not serializable.
-    const fn everywhere(self) -> Method<M> {
-        let Method { name, endless, access, kind, .. } = self;
-        Method { name, endless, learner: true, access, kind }
+    const fn allow_on_learner(self) -> Method<M> {
+        let Method { name, long_lived, access, kind, .. } = self;
+        Method { name, long_lived, learner_allowed: true, access, kind }
     }
 }
 
 /// Defines a unary method whose `Request` and `Response` variants have the same name as the method.
-macro_rules! asked {
+macro_rules! unary {
     ($name:ident, $request:ident) => {
         Method::new(
             stringify!($name),
             Access::Table,
-            Kind::Asked(Asked {
+            Kind::Unary(UnaryCodec {
                 decode: |bytes| wire::decode::<pb::$request>(bytes).map(Request::$name),
                 encode: |response, gzip| match response {
-                    Response::$name(response) => Body::of(&response, gzip),
+                    Response::$name(response) => Body::encode(&response, gzip),
                     other => Err(unexpected(&other)),
                 },
             }),
@@ -99,9 +99,9 @@ macro_rules! asked {
     };
 }
 
-macro_rules! served {
+macro_rules! unary_service {
     ($request:ty, $method:ident) => {
-        Kind::Served(|services, caller, bytes, gzip| {
+        Kind::UnaryService(|services, caller, bytes, gzip| {
             // Decode from a slice to copy the fields, so that a call waiting for a lock does not keep a whole frame alive.
             let request = wire::decode::<$request>(&bytes[..])?;
             let services = services.clone();
@@ -110,24 +110,24 @@ macro_rules! served {
     };
 }
 
-macro_rules! many {
+macro_rules! server_streaming {
     ($request:ty, $method:ident) => {
-        Kind::Many(|services, caller, bytes, terms| {
-            wire::decode::<$request>(bytes).map(|request| services.$method(caller, request, terms))
+        Kind::ServerStreaming(|services, caller, bytes, options| {
+            wire::decode::<$request>(bytes).map(|request| services.$method(caller, request, options))
         })
     };
 }
 
-impl<M: Member> Service<M> {
+impl<M: MemberApi> Service<M> {
     /// All gRPC services of the server.
     pub const ALL: &'static [Service<M>] = &[
         Service { name: "etcdserverpb.KV", methods: Service::<M>::KV },
         Service {
             name: "etcdserverpb.Watch",
-            methods: &[Method::endless(
+            methods: &[Method::long_lived(
                 "Watch",
-                Access::Watches,
-                Kind::Both(|s, caller, requests, terms| s.watch(caller, requests, terms)),
+                Access::PerWatcher,
+                Kind::BidiStreaming(|s, caller, requests, options| s.watch(caller, requests, options)),
             )],
         },
         Service { name: "etcdserverpb.Lease", methods: Service::<M>::LEASE },
@@ -143,100 +143,100 @@ impl<M: Member> Service<M> {
         Method::new(
             "Range",
             Access::Table,
-            Kind::Asked(Asked {
+            Kind::Unary(UnaryCodec {
                 decode: |bytes| wire::decode(bytes).map(Request::Range),
                 encode: |response, gzip| match response {
-                    Response::Range(response) => Body::of(&response, gzip),
-                    Response::LargeRange(encoded) => Body::of_encoded(encoded, gzip),
+                    Response::Range(response) => Body::encode(&response, gzip),
+                    Response::LargeRange(encoded) => Body::from_encoded(encoded, gzip),
                     other => Err(unexpected(&other)),
                 },
             }),
         )
-        .everywhere(),
-        asked!(Put, PutRequest),
-        asked!(Txn, TxnRequest),
-        asked!(DeleteRange, DeleteRangeRequest),
-        asked!(Compact, CompactionRequest),
-        Method::new("RangeStream", Access::Table, many!(pb::RangeRequest, range_stream)),
+        .allow_on_learner(),
+        unary!(Put, PutRequest),
+        unary!(Txn, TxnRequest),
+        unary!(DeleteRange, DeleteRangeRequest),
+        unary!(Compact, CompactionRequest),
+        Method::new("RangeStream", Access::Table, server_streaming!(pb::RangeRequest, range_stream)),
     ];
 
     const LEASE: &'static [Method<M>] = &[
-        asked!(LeaseGrant, LeaseGrantRequest),
-        asked!(LeaseRevoke, LeaseRevokeRequest),
-        asked!(LeaseTimeToLive, LeaseTimeToLiveRequest),
-        asked!(LeaseLeases, LeaseLeasesRequest),
-        Method::endless(
+        unary!(LeaseGrant, LeaseGrantRequest),
+        unary!(LeaseRevoke, LeaseRevokeRequest),
+        unary!(LeaseTimeToLive, LeaseTimeToLiveRequest),
+        unary!(LeaseLeases, LeaseLeasesRequest),
+        Method::long_lived(
             "LeaseKeepAlive",
             Access::Table,
-            Kind::Both(|s, caller, requests, terms| s.keep_alive(caller, requests, terms)),
+            Kind::BidiStreaming(|s, caller, requests, options| s.keep_alive(caller, requests, options)),
         ),
     ];
 
     const CLUSTER: &'static [Method<M>] = &[
-        asked!(MemberAdd, MemberAddRequest),
-        asked!(MemberRemove, MemberRemoveRequest),
-        asked!(MemberUpdate, MemberUpdateRequest),
-        asked!(MemberList, MemberListRequest),
-        asked!(MemberPromote, MemberPromoteRequest),
+        unary!(MemberAdd, MemberAddRequest),
+        unary!(MemberRemove, MemberRemoveRequest),
+        unary!(MemberUpdate, MemberUpdateRequest),
+        unary!(MemberList, MemberListRequest),
+        unary!(MemberPromote, MemberPromoteRequest),
     ];
 
     const MAINTENANCE: &'static [Method<M>] = &[
-        asked!(Alarm, AlarmRequest),
-        asked!(Status, StatusRequest).everywhere(),
-        asked!(Defragment, DefragmentRequest),
-        asked!(Hash, HashRequest),
+        unary!(Alarm, AlarmRequest),
+        unary!(Status, StatusRequest).allow_on_learner(),
+        unary!(Defragment, DefragmentRequest),
+        unary!(Hash, HashRequest),
         Method::new(
             "HashKV",
             Access::Table,
-            Kind::Asked(Asked {
+            Kind::Unary(UnaryCodec {
                 decode: |bytes| wire::decode(bytes).map(Request::HashKv),
                 encode: |response, gzip| match response {
-                    Response::HashKv(response) => Body::of(&response, gzip),
+                    Response::HashKv(response) => Body::encode(&response, gzip),
                     other => Err(unexpected(&other)),
                 },
             }),
         ),
-        asked!(MoveLeader, MoveLeaderRequest),
-        asked!(Downgrade, DowngradeRequest),
-        Method::new("Snapshot", Access::Table, many!(pb::SnapshotRequest, snapshot)).everywhere(),
+        unary!(MoveLeader, MoveLeaderRequest),
+        unary!(Downgrade, DowngradeRequest),
+        Method::new("Snapshot", Access::Table, server_streaming!(pb::SnapshotRequest, snapshot)).allow_on_learner(),
     ];
 
     const AUTH: &'static [Method<M>] = &[
-        asked!(AuthStatus, AuthStatusRequest),
-        asked!(Authenticate, AuthenticateRequest),
-        asked!(AuthEnable, AuthEnableRequest),
-        asked!(AuthDisable, AuthDisableRequest),
-        asked!(UserAdd, AuthUserAddRequest),
-        asked!(UserGet, AuthUserGetRequest),
-        asked!(UserList, AuthUserListRequest),
-        asked!(UserDelete, AuthUserDeleteRequest),
-        asked!(UserChangePassword, AuthUserChangePasswordRequest),
-        asked!(UserGrantRole, AuthUserGrantRoleRequest),
-        asked!(UserRevokeRole, AuthUserRevokeRoleRequest),
-        asked!(RoleAdd, AuthRoleAddRequest),
-        asked!(RoleGet, AuthRoleGetRequest),
-        asked!(RoleList, AuthRoleListRequest),
-        asked!(RoleDelete, AuthRoleDeleteRequest),
-        asked!(RoleGrantPermission, AuthRoleGrantPermissionRequest),
-        asked!(RoleRevokePermission, AuthRoleRevokePermissionRequest),
+        unary!(AuthStatus, AuthStatusRequest),
+        unary!(Authenticate, AuthenticateRequest),
+        unary!(AuthEnable, AuthEnableRequest),
+        unary!(AuthDisable, AuthDisableRequest),
+        unary!(UserAdd, AuthUserAddRequest),
+        unary!(UserGet, AuthUserGetRequest),
+        unary!(UserList, AuthUserListRequest),
+        unary!(UserDelete, AuthUserDeleteRequest),
+        unary!(UserChangePassword, AuthUserChangePasswordRequest),
+        unary!(UserGrantRole, AuthUserGrantRoleRequest),
+        unary!(UserRevokeRole, AuthUserRevokeRoleRequest),
+        unary!(RoleAdd, AuthRoleAddRequest),
+        unary!(RoleGet, AuthRoleGetRequest),
+        unary!(RoleList, AuthRoleListRequest),
+        unary!(RoleDelete, AuthRoleDeleteRequest),
+        unary!(RoleGrantPermission, AuthRoleGrantPermissionRequest),
+        unary!(RoleRevokePermission, AuthRoleRevokePermissionRequest),
     ];
 
     const LOCK: &'static [Method<M>] = &[
-        Method::endless("Lock", Access::Calls, served!(lock::LockRequest, lock)),
-        Method::new("Unlock", Access::Calls, served!(lock::UnlockRequest, unlock)),
+        Method::long_lived("Lock", Access::Delegated, unary_service!(lock::LockRequest, lock)),
+        Method::new("Unlock", Access::Delegated, unary_service!(lock::UnlockRequest, unlock)),
     ];
 
     const ELECTION: &'static [Method<M>] = &[
-        Method::endless("Campaign", Access::Calls, served!(elect::CampaignRequest, campaign)),
-        Method::new("Proclaim", Access::Calls, served!(elect::ProclaimRequest, proclaim)),
-        Method::new("Leader", Access::Calls, served!(elect::LeaderRequest, leader)),
-        Method::endless("Observe", Access::Calls, many!(elect::LeaderRequest, observe)),
-        Method::new("Resign", Access::Calls, served!(elect::ResignRequest, resign)),
+        Method::long_lived("Campaign", Access::Delegated, unary_service!(elect::CampaignRequest, campaign)),
+        Method::new("Proclaim", Access::Delegated, unary_service!(elect::ProclaimRequest, proclaim)),
+        Method::new("Leader", Access::Delegated, unary_service!(elect::LeaderRequest, leader)),
+        Method::long_lived("Observe", Access::Delegated, server_streaming!(elect::LeaderRequest, observe)),
+        Method::new("Resign", Access::Delegated, unary_service!(elect::ResignRequest, resign)),
     ];
 
     const HEALTH: &'static [Method<M>] = &[
-        Method::new("Check", Access::Open, served!(health::HealthCheckRequest, check)),
-        Method::new("List", Access::Open, served!(health::HealthListRequest, list)),
-        Method::endless("Watch", Access::Open, many!(health::HealthCheckRequest, watch_health)),
+        Method::new("Check", Access::Open, unary_service!(health::HealthCheckRequest, check)),
+        Method::new("List", Access::Open, unary_service!(health::HealthListRequest, list)),
+        Method::long_lived("Watch", Access::Open, server_streaming!(health::HealthCheckRequest, watch_health)),
     ];
 }

@@ -40,13 +40,13 @@
 //! * Nothing that this transport sends may crash a Go member. Statuses 403 and 410 are only used for removed members or misaddressed messages, a stream is never idle for 5 s, and a msgapp stream starts with a full message.
 //! * No input may crash this member: all input is subject to limits and deadlines.
 
-mod ask;
+mod client;
 mod check;
 pub mod codec;
 #[doc(hidden)]
 pub mod decoders;
 mod endpoints;
-mod guests;
+mod idle;
 mod http;
 mod io;
 mod link;
@@ -64,13 +64,13 @@ mod stream;
 mod transport;
 mod url;
 
-pub use ask::{
-    Asker, Unanswered, Versions, downgrade_enabled, hash_kv, lease_time_to_live, members, promote, renew_lease,
+pub use client::{
+    PeerClient, PeerError, Versions, downgrade_enabled, hash_kv, lease_time_to_live, members, promote, renew_lease,
     versions,
 };
 pub use io::{Acceptor, BoxedIo, Connecting, Connector, Io, Plain};
-pub use local::{Awaited, HashKv, Identity, Image, ImageSink, LeaseInfo, LeaseRefusal, Local, MemberInfo};
+pub use local::{ReplyReceiver, HashKv, Identity, DbSnapshotSource, DbSnapshotSink, LeaseInfo, ForwardedLeaseError, LocalMember, MemberInfo};
 pub use metrics::{Distribution, PeerMetrics};
-pub use secure::{Dial, Gate};
+pub use secure::{PeerConnector, TlsAcceptor};
 pub use transport::{Config, Timeouts, Transport};
 pub use url::{Scheme, Url};

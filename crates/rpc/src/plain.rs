@@ -4,14 +4,14 @@
 //! access (legacy paths, Host, CORS, OPTIONS) ─► /v3/… gateway, /version, /health …, /metrics, /debug/…
 //! ```
 
-use crate::answers::Body;
-use crate::backend::Member;
+use crate::response_body::Body;
+use crate::member_api::MemberApi;
 use crate::debug;
-use crate::dispatch::{Port, Visitor};
-use crate::gateway::{self, Asked, Source};
+use crate::dispatch::{ServerState, ConnectionInfo};
+use crate::gateway::{self, GatewayRequest, Source};
 use crate::health;
 use crate::metrics;
-use crate::spans::Spans;
+use crate::spans::CallTracer;
 use bytes::Bytes;
 use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, HOST,
@@ -25,12 +25,12 @@ pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; chars
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// Go etcd's error message for a gateway request whose client certificate has a common name (CVE-2018-16886).
-const PASSED_OVER: &str =
+const COMMON_NAME_IGNORED: &str =
     "CommonName of client sending a request against gateway will be ignored and not used as expected";
 
 /// The protocols and endpoints that a client listener serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Offer {
+pub enum Protocols {
     /// gRPC and HTTP on one port.
     #[default]
     All,
@@ -44,7 +44,7 @@ pub enum Offer {
 
 /// Configuration of the HTTP endpoints and of request tracing.
 #[derive(Clone, Debug)]
-pub struct Web {
+pub struct HttpConfig {
     /// Whether the JSON gateway is served (`--enable-grpc-gateway`).
     pub gateway: bool,
     /// Allowed CORS origins (`--cors`). An empty list or `*` allows all.
@@ -52,158 +52,158 @@ pub struct Web {
     /// Allowed `Host` header values (`--host-whitelist`). An empty list or `*` allows all.
     pub host_whitelist: Vec<String>,
     /// Whether gRPC latency histograms are exported (`--metrics=extensive`).
-    pub extensive: bool,
+    pub extensive_metrics: bool,
     /// Whether `/debug/pprof/` is served (`--enable-pprof` or the debug log level).
     pub profiles: bool,
     /// Whether `/debug/requests` and `/debug/events` are served (debug log level).
     pub traces: bool,
     /// Whether HTTP/2 request headers are printed to stderr (`GODEBUG=http2debug=2`).
-    pub fields: bool,
+    pub log_headers: bool,
     /// The tracer that creates spans for calls (`--enable-distributed-tracing`).
-    pub spans: Option<Arc<dyn Spans>>,
+    pub tracer: Option<Arc<dyn CallTracer>>,
 }
 
-impl Default for Web {
-    fn default() -> Web {
-        Web {
+impl Default for HttpConfig {
+    fn default() -> HttpConfig {
+        HttpConfig {
             gateway: true,
             cors: Vec::new(),
             host_whitelist: Vec::new(),
-            extensive: false,
+            extensive_metrics: false,
             profiles: false,
             traces: false,
-            fields: false,
-            spans: None,
+            log_headers: false,
+            tracer: None,
         }
     }
 }
 
-impl Web {
-    fn is_allowed(list: &[String], given: &str) -> bool {
-        list.is_empty() || list.iter().any(|known| known == "*" || known == given)
+impl HttpConfig {
+    fn is_allowed(list: &[String], value: &str) -> bool {
+        list.is_empty() || list.iter().any(|known| known == "*" || known == value)
     }
 
     /// Returns the `Access-Control-Allow-Origin` value for a request, or `None` if its origin is not allowed.
-    fn shared_with(&self, headers: &HeaderMap) -> Option<HeaderValue> {
-        if Web::is_allowed(&self.cors, "*") {
+    fn allowed_origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
+        if HttpConfig::is_allowed(&self.cors, "*") {
             return Some(HeaderValue::from_static("*"));
         }
         let origin = headers.get(ORIGIN)?;
-        Web::is_allowed(&self.cors, origin.to_str().ok()?).then(|| origin.clone())
+        HttpConfig::is_allowed(&self.cors, origin.to_str().ok()?).then(|| origin.clone())
     }
 }
 
 /// Serves a plain HTTP request.
-pub(crate) async fn plain<M: Member>(
-    port: Arc<Port<M>>,
-    offer: Offer,
-    visitor: Visitor,
+pub(crate) async fn serve_http<M: MemberApi>(
+    server: Arc<ServerState<M>>,
+    protocols: Protocols,
+    conn: ConnectionInfo,
     request: Request<Incoming>,
 ) -> Response<Body> {
     let path = unescape(request.uri().path(), false).unwrap_or_else(|| request.uri().path().to_owned());
-    if request.version() == Version::HTTP_2 && !visitor.is_encrypted {
+    if request.version() == Version::HTTP_2 && !conn.is_encrypted {
         return error(
             StatusCode::HTTP_VERSION_NOT_SUPPORTED,
             "this port serves HTTP/1; gRPC is on --listen-client-urls",
         );
     }
-    if offer == Offer::Metrics {
+    if protocols == Protocols::Metrics {
         if let Some(location) = canonical_location(request.uri()) {
             return redirect(request.method(), location);
         }
-        return match observed(&port, &path, &request).await {
+        return match serve_monitoring(&server, &path, &request).await {
             Some(response) => response,
             None => not_found(),
         };
     }
     let path = match path.strip_prefix("/v3beta/") {
-        Some(below) => format!("/v3/{below}"),
+        Some(relative) => format!("/v3/{relative}"),
         None => path,
     };
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    if !visitor.is_encrypted && !Web::is_allowed(&port.web.host_whitelist, host_name(host)) {
+    if !conn.is_encrypted && !HttpConfig::is_allowed(&server.http.host_whitelist, host_name(host)) {
         let response = error(StatusCode::MISDIRECTED_REQUEST, misdirected(host_name(host)));
-        Source::Http(request.into_body()).spend().await;
+        Source::Http(request.into_body()).drain().await;
         return response;
     }
     // Gateway calls authenticate only by token. Reject a certificate with a common name instead of silently ignoring it.
-    let is_named = visitor.common_name.is_some_and(|name| !name.is_empty());
-    if is_named && port.web.gateway && path.starts_with("/v3/") && port.services.0.is_auth_enabled() {
-        Source::Http(request.into_body()).spend().await;
-        return error(StatusCode::BAD_REQUEST, PASSED_OVER);
+    let has_common_name = conn.common_name.is_some_and(|name| !name.is_empty());
+    if has_common_name && server.http.gateway && path.starts_with("/v3/") && server.services.0.is_auth_enabled() {
+        Source::Http(request.into_body()).drain().await;
+        return error(StatusCode::BAD_REQUEST, COMMON_NAME_IGNORED);
     }
-    let origin = port.web.shared_with(request.headers());
+    let origin = server.http.allowed_origin(request.headers());
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::Empty)
     } else if let Some(location) = canonical_location(request.uri()) {
         let response = redirect(request.method(), location);
-        Source::Http(request.into_body()).spend().await;
+        Source::Http(request.into_body()).drain().await;
         response
     } else {
-        let anonymous = Visitor { owner: visitor.owner, ..Visitor::default() };
-        answered(port, anonymous, path, request).await
+        let anonymous = ConnectionInfo { owner: conn.owner, ..ConnectionInfo::default() };
+        route(server, anonymous, path, request).await
     };
     if let Some(origin) = origin {
-        let fields = response.headers_mut();
-        fields.append(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"));
-        fields.append(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        let response_headers = response.headers_mut();
+        response_headers.append(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"));
+        response_headers.append(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         let headers = HeaderValue::from_static("accept, content-type, authorization");
-        fields.append(ACCESS_CONTROL_ALLOW_HEADERS, headers);
+        response_headers.append(ACCESS_CONTROL_ALLOW_HEADERS, headers);
     }
     response
 }
 
-async fn answered<M: Member>(
-    port: Arc<Port<M>>,
-    visitor: Visitor,
+async fn route<M: MemberApi>(
+    server: Arc<ServerState<M>>,
+    conn: ConnectionInfo,
     path: String,
     request: Request<Incoming>,
 ) -> Response<Body> {
-    if port.web.gateway && path.starts_with("/v3/") {
+    if server.http.gateway && path.starts_with("/v3/") {
         if !gateway::is_upgrade(request.headers()) {
             let (head, body) = request.into_parts();
-            let asked = Asked { method: head.method, path, headers: head.headers, visitor };
-            return gateway::serve(port, asked, Source::Http(body)).await;
+            let gateway_request = GatewayRequest { method: head.method, path, headers: head.headers, conn };
+            return gateway::serve(server, gateway_request, Source::Http(body)).await;
         }
-        return gateway::upgrade(port, request, path, visitor).unwrap_or_else(|code| {
+        return gateway::upgrade(server, request, path, conn).unwrap_or_else(|code| {
             let mut response = error(code, code.canonical_reason().unwrap_or_default());
             response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
             response
         });
     }
-    if let Some(response) = observed(&port, &path, &request).await {
+    if let Some(response) = serve_monitoring(&server, &path, &request).await {
         return response;
     }
     match path.as_str() {
-        "/v3" if port.web.gateway => below(request.method(), "/v3/"),
-        "/version" if request.method() == Method::GET => version(&*port.services.0),
-        "/debug/vars" if request.method() == Method::GET => metrics::variables(&port.services.0.figures().raft),
-        "/version" | "/debug/vars" => only_get(),
-        path if path.starts_with("/debug/") => debug::serve(&port.web, path, request).await,
+        "/v3" if server.http.gateway => redirect_to_directory(request.method(), "/v3/"),
+        "/version" if request.method() == Method::GET => version(&*server.services.0),
+        "/debug/vars" if request.method() == Method::GET => metrics::debug_vars(&server.services.0.stats().raft),
+        "/version" | "/debug/vars" => method_not_allowed(),
+        path if path.starts_with("/debug/") => debug::serve(&server.http, path, request).await,
         _ => not_found(),
     }
 }
 
 /// Serves the metrics and health endpoints, which a metrics listener also provides. Returns `None` for other paths.
-async fn observed<M: Member>(port: &Arc<Port<M>>, path: &str, request: &Request<Incoming>) -> Option<Response<Body>> {
+async fn serve_monitoring<M: MemberApi>(server: &Arc<ServerState<M>>, path: &str, request: &Request<Incoming>) -> Option<Response<Body>> {
     if path == "/metrics" {
-        return Some(metrics::scrape(&*port.services.0, port.web.extensive, request.headers()));
+        return Some(metrics::scrape(&*server.services.0, server.http.extensive_metrics, request.headers()));
     }
     let query = request.uri().query().unwrap_or_default();
-    let probe = health::Probe::of(path, query)?;
-    Some(if request.method() == Method::GET { probe.run(&*port.services.0).await } else { only_get() })
+    let probe = health::Probe::parse(path, query)?;
+    Some(if request.method() == Method::GET { probe.run(&*server.services.0).await } else { method_not_allowed() })
 }
 
-fn version<M: Member>(member: &M) -> Response<Body> {
+fn version<M: MemberApi>(member: &M) -> Response<Body> {
     let (cluster, storage) = member.versions();
     let text =
         format!(r#"{{"etcdserver":"{}","etcdcluster":"{cluster}","storage":"{storage}"}}"#, api::version::SERVER);
-    answer(StatusCode::OK, JSON, text)
+    build_response(StatusCode::OK, JSON, text)
 }
 
 /// Redirects a directory path without its trailing slash to `directory`, as Go's `ServeMux` does.
-pub(crate) fn below(method: &Method, folder: &'static str) -> Response<Body> {
-    redirect(method, HeaderValue::from_static(folder))
+pub(crate) fn redirect_to_directory(method: &Method, directory: &'static str) -> Response<Body> {
+    redirect(method, HeaderValue::from_static(directory))
 }
 
 /// Returns where Go's `ServeMux` redirects a path with empty, `.` or `..` segments, or `None` if the path has none.
@@ -238,7 +238,7 @@ fn redirect(method: &Method, location: HeaderValue) -> Response<Body> {
             let escapes = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&#34;"), ('\'', "&#39;")];
             let link = String::from_utf8_lossy(location.as_bytes()).into_owned();
             let link = escapes.into_iter().fold(link, |link, (from, to)| link.replace(from, to));
-            answer(StatusCode::TEMPORARY_REDIRECT, html, format!("<a href=\"{link}\">Temporary Redirect</a>.\n\n"))
+            build_response(StatusCode::TEMPORARY_REDIRECT, html, format!("<a href=\"{link}\">Temporary Redirect</a>.\n\n"))
         }
         _ => Response::new(Body::Empty),
     };
@@ -247,7 +247,7 @@ fn redirect(method: &Method, location: HeaderValue) -> Response<Body> {
     response
 }
 
-fn only_get() -> Response<Body> {
+fn method_not_allowed() -> Response<Body> {
     let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
     response
@@ -259,17 +259,17 @@ fn not_found() -> Response<Body> {
 
 /// Builds a plain text error response like Go's `http.Error`.
 pub(crate) fn error(code: StatusCode, text: impl std::fmt::Display) -> Response<Body> {
-    said(code, format!("{text}\n"))
+    text_response(code, format!("{text}\n"))
 }
 
 /// Builds a plain text response with content type sniffing disabled.
-pub(crate) fn said(code: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
-    let mut response = answer(code, TEXT, text);
+pub(crate) fn text_response(code: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
+    let mut response = build_response(code, TEXT, text);
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-pub(crate) fn answer(code: StatusCode, content_type: HeaderValue, text: impl Into<Bytes>) -> Response<Body> {
+pub(crate) fn build_response(code: StatusCode, content_type: HeaderValue, text: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(Body::Text(text.into()));
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, content_type);
@@ -277,12 +277,12 @@ pub(crate) fn answer(code: StatusCode, content_type: HeaderValue, text: impl Int
 }
 
 /// Returns the host part of `host:port`, or the whole input if it has another form (Go etcd's `httputil.GetHostname`).
-fn host_name(given: &str) -> &str {
-    let name = match given.strip_prefix('[') {
+fn host_name(value: &str) -> &str {
+    let name = match value.strip_prefix('[') {
         Some(address) => address.split_once("]:").map(|(name, _)| name),
-        None => given.rsplit_once(':').map(|(name, _)| name).filter(|name| !name.contains(':')),
+        None => value.rsplit_once(':').map(|(name, _)| name).filter(|name| !name.contains(':')),
     };
-    name.unwrap_or(given)
+    name.unwrap_or(value)
 }
 
 fn misdirected(host: &str) -> String {
@@ -320,11 +320,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_named_without_their_ports() {
-        for (given, name) in
+    fn host_name_strips_port() {
+        for (value, name) in
             [("a.b:2379", "a.b"), ("a.b", "a.b"), ("[::1]:2379", "::1"), ("[::1]", "[::1]"), ("::1", "::1"), ("", "")]
         {
-            assert_eq!(host_name(given), name);
+            assert_eq!(host_name(value), name);
         }
     }
 
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn percent_signs_are_undone() {
+    fn unescape_decodes_percent_escapes() {
         assert_eq!(unescape("/v3/kv/r%61nge+", false).as_deref(), Some("/v3/kv/range+"));
         assert_eq!(unescape("a+b%2B", true).as_deref(), Some("a b+"));
         for bad in ["%", "%4", "%4g", "%ff"] {
@@ -350,13 +350,13 @@ mod tests {
     }
 
     #[test]
-    fn origins_and_hosts_that_are_listed_are_let_in() {
-        let mut web = Web { cors: vec!["http://a".into()], ..Web::default() };
+    fn cors_allows_only_listed_origins() {
+        let mut config = HttpConfig { cors: vec!["http://a".into()], ..HttpConfig::default() };
         let from = |origin: &'static str| HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(origin))]);
-        assert_eq!(web.shared_with(&from("http://a")).unwrap(), "http://a");
-        assert_eq!(web.shared_with(&from("http://b")), None);
-        assert_eq!(web.shared_with(&HeaderMap::new()), None);
-        web.cors.push("*".into());
-        assert_eq!(web.shared_with(&from("http://b")).unwrap(), "*");
+        assert_eq!(config.allowed_origin(&from("http://a")).unwrap(), "http://a");
+        assert_eq!(config.allowed_origin(&from("http://b")), None);
+        assert_eq!(config.allowed_origin(&HeaderMap::new()), None);
+        config.cors.push("*".into());
+        assert_eq!(config.allowed_origin(&from("http://b")).unwrap(), "*");
     }
 }

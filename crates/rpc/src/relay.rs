@@ -2,8 +2,8 @@
 
 use crate::budget::Owner;
 use crate::footprint::decoded_footprint;
-use crate::messages::{Messages, PREFIX};
-use crate::policed::Policed;
+use crate::messages::{MessageReader, PREFIX_LEN};
+use crate::conn_policy::PolicyStream;
 use crate::secure::{Secured, Socket};
 use crate::serve::{Connection, Limits, Stream, builder};
 use bytes::Bytes;
@@ -30,11 +30,11 @@ pub trait Relay: Clone + Send + Sync + 'static {
     type Body: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static;
 
     /// Handles one request. `is_encrypted` is true if its connection uses TLS.
-    fn answer(&self, request: Request<Incoming>, is_encrypted: bool) -> Answering<Self::Body>;
+    fn handle(&self, request: Request<Incoming>, is_encrypted: bool) -> RelayFuture<Self::Body>;
 }
 
 /// A boxed future that resolves to an HTTP response.
-pub type Answering<B> = Pin<Box<dyn Future<Output = Response<B>> + Send>>;
+pub type RelayFuture<B> = Pin<Box<dyn Future<Output = Response<B>> + Send>>;
 
 /// A gRPC request body that yields whole, uncompressed messages and counts them against the memory budget for requests.
 ///
@@ -43,7 +43,7 @@ pub type Answering<B> = Pin<Box<dyn Future<Output = Response<B>> + Send>>;
 pub struct Metered(Arc<Mutex<MeteredState>>);
 
 struct MeteredState {
-    messages: Messages<tonic::body::Body>,
+    messages: MessageReader<tonic::body::Body>,
     /// The last segment of the request's path.
     method: String,
     is_unary: bool,
@@ -63,7 +63,7 @@ impl Metered {
         let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
         let owner = Owner::of(&request);
         request.map(|body| {
-            let messages = Messages::new(body, &owner, limit, gzip);
+            let messages = MessageReader::new(body, &owner, limit, gzip);
             Metered(Arc::new(Mutex::new(MeteredState {
                 messages,
                 method,
@@ -87,12 +87,12 @@ impl Body for Metered {
         if state.is_finished {
             return state.messages.poll_end(cx).map(|()| None);
         }
-        let Some(message) = ready!(state.messages.poll_message(cx)).map_err(crate::streams::unreadable)? else {
+        let Some(message) = ready!(state.messages.poll_message(cx)).map_err(crate::streams::read_error_status)? else {
             return Poll::Ready(None);
         };
         // The proxy's decoder and its client each copy the message.
         state.messages.hold(3 * message.len() + 2 * decoded_footprint(&state.method, &message))?;
-        let mut prefix = vec![0; PREFIX];
+        let mut prefix = vec![0; PREFIX_LEN];
         prefix[1..].copy_from_slice(&(message.len() as u32).to_be_bytes());
         (state.pending, state.is_finished) = (Some(message), state.is_unary);
         Poll::Ready(Some(Ok(Frame::data(prefix.into()))))
@@ -101,9 +101,9 @@ impl Body for Metered {
 
 /// Serves each connection from `connections` with `relay`, until the channel closes.
 pub async fn relay(mut connections: mpsc::UnboundedReceiver<Connection>, limits: Limits, relay: impl Relay) {
-    let (builder, pace) = (Arc::new(builder(&limits)), tls::Pace::default());
+    let (builder, handshakes) = (Arc::new(builder(&limits)), tls::HandshakeLimiter::default());
     while let Some(connection) = connections.recv().await {
-        let server = Server { builder: builder.clone(), pace: pace.clone(), limits, relay: relay.clone() };
+        let server = Server { builder: builder.clone(), handshakes: handshakes.clone(), limits, relay: relay.clone() };
         let opened = match connection.stream {
             Stream::Tcp(s) => TcpStream::from_std(s)
                 .map(|s| drop(tokio::spawn(server.connect(s, connection.security, connection.slot)))),
@@ -118,7 +118,7 @@ pub async fn relay(mut connections: mpsc::UnboundedReceiver<Connection>, limits:
 
 struct Server<R> {
     builder: Arc<auto::Builder<TokioExecutor>>,
-    pace: tls::Pace,
+    handshakes: tls::HandshakeLimiter,
     limits: Limits,
     relay: R,
 }
@@ -131,14 +131,14 @@ impl<R: Relay> Server<R> {
         slot: tokio::sync::OwnedSemaphorePermit,
     ) {
         let remote = stream.remote();
-        match security.take(stream, &self.pace).await {
-            Some(Secured::Plain(stream)) => self.talk(stream, false, remote, slot).await,
-            Some(Secured::Tls(stream, _)) => self.talk(stream, true, remote, slot).await,
+        match security.accept(stream, &self.handshakes).await {
+            Some(Secured::Plain(stream)) => self.serve_connection(stream, false, remote, slot).await,
+            Some(Secured::Tls(stream, _)) => self.serve_connection(stream, true, remote, slot).await,
             None => {}
         }
     }
 
-    async fn talk<S>(
+    async fn serve_connection<S>(
         self,
         stream: S,
         is_encrypted: bool,
@@ -148,15 +148,15 @@ impl<R: Relay> Server<R> {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let (stream, cork) = tls::cork(stream);
-        let stream = Policed::new(stream, Some(self.limits.client_pings()), remote).holding(slot);
+        let stream = PolicyStream::new(stream, Some(self.limits.min_client_ping_interval()), remote).with_permit(slot);
         let relay = self.relay;
         let owner = stream.owner();
         let service = service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(owner.clone());
-            let answer = relay.answer(request, is_encrypted);
-            async move { Ok::<_, Infallible>(answer.await) }
+            let response = relay.handle(request, is_encrypted);
+            async move { Ok::<_, Infallible>(response.await) }
         });
-        if let Err(e) = cork.around(self.builder.serve_connection(TokioIo::new(stream), service)).await {
+        if let Err(e) = cork.drive(self.builder.serve_connection(TokioIo::new(stream), service)).await {
             tracing::debug!(error = %e, "client connection ended");
         }
     }

@@ -106,8 +106,8 @@ impl StreamStep {
             return StreamStep { unsent, _permit: permit, _exclusive: None };
         }
         drop(permit);
-        let (turn, exclusive) = wait(owner, LARGE + 1).await;
-        StreamStep { unsent: Unsent::new(owner, LARGE, Some(turn)), _permit: None, _exclusive: exclusive }
+        let (read_permit, exclusive) = wait(owner, LARGE + 1).await;
+        StreamStep { unsent: Unsent::new(owner, LARGE, Some(read_permit)), _permit: None, _exclusive: exclusive }
     }
 
     /// Counts the `bytes` that the step has read, until the result is dropped.

@@ -1,11 +1,11 @@
 //! Sets up an accepted client connection as plaintext or TLS, or detects which of the two the client uses. This runs on the thread that will serve the connection.
 
-use crate::dispatch::Visitor;
-use crate::policed::SILENCE_MAX;
+use crate::dispatch::ConnectionInfo;
+use crate::conn_policy::PREFACE_TIMEOUT;
 use rustix::net::RecvFlags;
 use std::io;
 use std::sync::Arc;
-use tls::{NamesOf, Pace, Rejected, Server, ServerStream, check_address};
+use tls::{ReverseLookup, HandshakeLimiter, Rejected, Server, ServerStream, check_address};
 use tokio::io::{AsyncRead, AsyncWrite, Interest};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
@@ -17,19 +17,19 @@ const HANDSHAKE: u8 = 0x16;
 #[derive(Clone)]
 pub enum Security {
     Plain,
-    Tls(Guard),
+    Tls(TlsPolicy),
     /// Accepts both plaintext and TLS, distinguished by the first byte. Used for an address that appears in both an `http` and an `https` URL.
-    Either(Guard),
+    Either(TlsPolicy),
 }
 
 /// The TLS server of a listener and its rules for client certificates.
 #[derive(Clone)]
-pub struct Guard {
+pub struct TlsPolicy {
     pub server: Arc<Server>,
     /// Whether a client certificate's common name identifies an etcd user (`--client-cert-auth`).
-    pub names_users: bool,
+    pub client_cert_auth: bool,
     /// If set, a client certificate must be valid for the address that the connection comes from.
-    pub addresses: Option<NamesOf>,
+    pub addresses: Option<ReverseLookup>,
 }
 
 impl std::fmt::Debug for Security {
@@ -45,7 +45,7 @@ impl std::fmt::Debug for Security {
 /// A client connection that is ready for requests, after its TLS handshake if it has one.
 pub(crate) enum Secured<S> {
     Plain(S),
-    Tls(Box<ServerStream<S>>, Visitor),
+    Tls(Box<ServerStream<S>>, ConnectionInfo),
 }
 
 /// A TCP or Unix socket connected to a client.
@@ -81,8 +81,8 @@ fn canonical(address: std::net::SocketAddr) -> std::net::SocketAddr {
 impl Socket for UnixStream {
     async fn peek(&self) -> io::Result<Option<u8>> {
         let mut first = [0];
-        let look = || Ok(rustix::net::recv(self, &mut first, RecvFlags::PEEK | RecvFlags::DONTWAIT)?.0);
-        Ok((self.async_io(Interest::READABLE, look).await? > 0).then_some(first[0]))
+        let peek = || Ok(rustix::net::recv(self, &mut first, RecvFlags::PEEK | RecvFlags::DONTWAIT)?.0);
+        Ok((self.async_io(Interest::READABLE, peek).await? > 0).then_some(first[0]))
     }
 
     fn remote(&self) -> Option<std::net::SocketAddr> {
@@ -96,12 +96,12 @@ impl Socket for UnixStream {
 
 impl Security {
     /// Performs the TLS handshake if one is needed. Returns `None` if the client disconnected or was rejected. Rejections are logged.
-    pub(crate) async fn take<S: Socket>(&self, stream: S, pace: &Pace) -> Option<Secured<S>> {
+    pub(crate) async fn accept<S: Socket>(&self, stream: S, handshakes: &HandshakeLimiter) -> Option<Secured<S>> {
         match self {
             Security::Plain => Some(Secured::Plain(stream)),
-            Security::Tls(guard) => guard.take(stream, pace).await,
-            Security::Either(guard) => match pace.await_first(timeout(SILENCE_MAX, stream.peek())).await {
-                Ok(Ok(Ok(Some(HANDSHAKE)))) => guard.take(stream, pace).await,
+            Security::Tls(policy) => policy.accept(stream, handshakes).await,
+            Security::Either(policy) => match handshakes.await_first(timeout(PREFACE_TIMEOUT, stream.peek())).await {
+                Ok(Ok(Ok(Some(HANDSHAKE)))) => policy.accept(stream, handshakes).await,
                 Ok(Ok(Ok(Some(_)))) => Some(Secured::Plain(stream)),
                 // The client disconnected, timed out, or was evicted in favor of newer connections.
                 Ok(Ok(Ok(None) | Err(_)) | Err(_)) | Err(_) => None,
@@ -110,15 +110,15 @@ impl Security {
     }
 }
 
-impl Guard {
-    async fn take<S: Socket>(&self, stream: S, pace: &Pace) -> Option<Secured<S>> {
+impl TlsPolicy {
+    async fn accept<S: Socket>(&self, stream: S, handshakes: &HandshakeLimiter) -> Option<Secured<S>> {
         let (remote, local) = (stream.remote(), stream.local());
-        let outcome = match self.server.handshake(stream, pace).await {
-            Ok(stream) => self.admit(&stream, remote).await.map(|visitor| (stream, Visitor { local, ..visitor })),
+        let result = match self.server.handshake(stream, handshakes).await {
+            Ok(stream) => self.admit(&stream, remote).await.map(|conn| (stream, ConnectionInfo { local, ..conn })),
             Err(rejected) => Err(rejected),
         };
-        match outcome {
-            Ok((stream, visitor)) => Some(Secured::Tls(Box::new(stream), visitor)),
+        match result {
+            Ok((stream, conn)) => Some(Secured::Tls(Box::new(stream), conn)),
             Err(rejected) => {
                 rejected.log("client", &remote.map_or_else(|| "@".to_owned(), |address| address.to_string()));
                 None
@@ -130,14 +130,14 @@ impl Guard {
         &self,
         stream: &ServerStream<S>,
         remote: Option<std::net::SocketAddr>,
-    ) -> Result<Visitor, Rejected> {
-        const SWITCH: &str = "client-transport-security.skip-client-san-verification in the configuration file";
-        let names = tls::names_shown(stream);
+    ) -> Result<ConnectionInfo, Rejected> {
+        const SKIP_OPTION: &str = "client-transport-security.skip-client-san-verification in the configuration file";
+        let names = tls::peer_cert_names(stream);
         if let (Some(names_of), Some(names), Some(remote)) = (&self.addresses, &names, remote) {
-            let verdict = check_address(names, remote.ip(), names_of, SWITCH).await;
-            verdict.map_err(|error| Rejected::of(stream, error))?;
+            let result = check_address(names, remote.ip(), names_of, SKIP_OPTION).await;
+            result.map_err(|error| Rejected::after_handshake(stream, error))?;
         }
-        let common_name = names.filter(|_| self.names_users).map(|names| names.common_name);
-        Ok(Visitor { is_encrypted: true, common_name, remote: remote.map(Arc::new), ..Visitor::default() })
+        let common_name = names.filter(|_| self.client_cert_auth).map(|names| names.common_name);
+        Ok(ConnectionInfo { is_encrypted: true, common_name, remote: remote.map(Arc::new), ..ConnectionInfo::default() })
     }
 }

@@ -1,10 +1,10 @@
 //! Accepts and serves client connections, with limits and graceful shutdown.
 
-use crate::backend::Member;
-use crate::dispatch::{Door, Port, Visitor};
+use crate::member_api::MemberApi;
+use crate::dispatch::{ConnectionHandler, ServerState, ConnectionInfo};
 use crate::hpack::HEADER_LIST_MAX;
-use crate::plain::{Offer, Web};
-use crate::policed::{HTTP1_HEAD_MAX, Policed};
+use crate::plain::{Protocols, HttpConfig};
+use crate::conn_policy::{HTTP1_HEAD_MAX, PolicyStream};
 use crate::secure::{Secured, Security, Socket};
 use crate::services::Services;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -39,7 +39,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of election timeouts without a leader after which streams that require one are closed (Go etcd's `maxNoLeaderCnt`).
 const NO_LEADER_MAX: u32 = 3;
 /// Delay before retrying after a failed accept.
-const ACCEPT_BREATH: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Limits of the client port.
 #[derive(Clone, Copy, Debug)]
@@ -66,11 +66,11 @@ impl Limits {
     }
 
     /// Returns how long a stream that requires a leader stays open without one.
-    pub(crate) fn leaderless(&self) -> Duration {
+    pub(crate) fn no_leader_timeout(&self) -> Duration {
         self.election_timeout * NO_LEADER_MAX
     }
 
-    pub(crate) fn client_pings(&self) -> Duration {
+    pub(crate) fn min_client_ping_interval(&self) -> Duration {
         if self.keepalive_min_time.is_zero() { PING_MIN_TIME } else { self.keepalive_min_time }
     }
 
@@ -93,7 +93,7 @@ pub enum Listener {
 #[derive(Debug)]
 pub struct Connection {
     pub(crate) stream: Stream,
-    offer: Offer,
+    protocols: Protocols,
     pub(crate) security: Arc<Security>,
     pub(crate) slot: OwnedSemaphorePermit,
 }
@@ -120,32 +120,32 @@ impl Listener {
 
 /// The connection limit of a listener. Each listener has a few reserved permits, so that it stays reachable when other listeners exhaust the shared pool.
 #[derive(Clone, Debug)]
-pub struct Places {
-    own: Arc<Semaphore>,
+pub struct ConnectionLimit {
+    reserved: Arc<Semaphore>,
     shared: Arc<Semaphore>,
 }
 
-impl Places {
+impl ConnectionLimit {
     /// Creates a limit of `count` connections for a single listener.
-    pub fn new(count: usize) -> Places {
-        Places { own: Arc::new(Semaphore::new(count)), shared: Arc::new(Semaphore::new(0)) }
+    pub fn new(count: usize) -> ConnectionLimit {
+        ConnectionLimit { reserved: Arc::new(Semaphore::new(count)), shared: Arc::new(Semaphore::new(0)) }
     }
 
     /// Creates one limit for each of `listeners` listeners. They allow `count` connections in total, but at least one each.
-    pub fn shared(count: usize, listeners: usize) -> impl Iterator<Item = Places> {
-        const OWN: usize = 8;
-        let own = (count / listeners.max(1)).clamp(1, OWN);
-        let shared = Arc::new(Semaphore::new(count.saturating_sub(own * listeners)));
-        (0..listeners).map(move |_| Places { own: Arc::new(Semaphore::new(own)), shared: shared.clone() })
+    pub fn shared(count: usize, listeners: usize) -> impl Iterator<Item = ConnectionLimit> {
+        const RESERVED_MAX: usize = 8;
+        let reserved = (count / listeners.max(1)).clamp(1, RESERVED_MAX);
+        let shared = Arc::new(Semaphore::new(count.saturating_sub(reserved * listeners)));
+        (0..listeners).map(move |_| ConnectionLimit { reserved: Arc::new(Semaphore::new(reserved)), shared: shared.clone() })
     }
 
-    async fn take(&self) -> io::Result<OwnedSemaphorePermit> {
-        let taken = tokio::select! {
+    async fn acquire(&self) -> io::Result<OwnedSemaphorePermit> {
+        let permit = tokio::select! {
             biased;
-            taken = self.own.clone().acquire_owned() => taken,
-            taken = self.shared.clone().acquire_owned() => taken,
+            permit = self.reserved.clone().acquire_owned() => permit,
+            permit = self.shared.clone().acquire_owned() => permit,
         };
-        taken.map_err(io::Error::other)
+        permit.map_err(io::Error::other)
     }
 }
 
@@ -155,15 +155,15 @@ impl Places {
 /// Fails if a serving thread has exited.
 pub async fn accept(
     listener: Listener,
-    (offer, security): (Offer, Security),
-    places: Places,
+    (protocols, security): (Protocols, Security),
+    limit: ConnectionLimit,
     threads: &[mpsc::UnboundedSender<Connection>],
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
     let security = Arc::new(security);
     for thread in threads.iter().cycle() {
         let slot = tokio::select! {
-            slot = places.take() => slot?,
+            slot = limit.acquire() => slot?,
             _ = stop.wait_for(|stop| *stop) => break,
         };
         let stream = loop {
@@ -176,12 +176,12 @@ pub async fn accept(
                 Err(e) => {
                     // File descriptors are exhausted or the client has already disconnected. Retry after a short delay.
                     tracing::warn!(error = %e, "failed to accept a client connection");
-                    tokio::time::sleep(ACCEPT_BREATH).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
         };
         let security = security.clone();
-        thread.send(Connection { stream, offer, security, slot }).map_err(io::Error::other)?;
+        thread.send(Connection { stream, protocols, security, slot }).map_err(io::Error::other)?;
     }
     Ok(())
 }
@@ -199,7 +199,7 @@ pub(crate) fn builder(limits: &Limits) -> auto::Builder<TokioExecutor> {
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_concurrent_streams(streams)
         .max_header_list_size(HEADER_LIST_MAX as u32)
-        // Go does not limit resets, and a client that cancels many calls causes many. `Policed` bounds their memory.
+        // Go does not limit resets, and a client that cancels many calls causes many. `PolicyStream` bounds their memory.
         .max_pending_accept_reset_streams(usize::MAX)
         .max_local_error_reset_streams(None)
         .max_send_buf_size(SEND_BUFFER);
@@ -213,33 +213,33 @@ pub(crate) fn builder(limits: &Limits) -> auto::Builder<TokioExecutor> {
 /// As in grpc-go, an HTTP/2 connection first gets a GOAWAY that asks the client to open no more streams, and then one that
 /// names the last stream to be served. Requests that arrive in between are served normally. Connections that are still
 /// open after 7 s are closed.
-pub async fn serve<M: Member>(
+pub async fn serve<M: MemberApi>(
     mut connections: mpsc::UnboundedReceiver<Connection>,
     member: Arc<M>,
     limits: Limits,
-    web: Arc<Web>,
+    http: Arc<HttpConfig>,
     mut stop: watch::Receiver<bool>,
 ) {
-    if web.extensive {
+    if http.extensive_metrics {
         crate::metrics::measure_latencies();
     }
-    if web.traces {
+    if http.traces {
         crate::debug::remember();
     }
     let graceful = GracefulShutdown::new();
-    let port = Port { services: Services(member), limits, web, stop: stop.clone() };
-    let (builders, pace) = (Arc::new(Builders::new(&limits)), tls::Pace::default());
-    let server = Server { builders, port: Arc::new(port), pace };
+    let state = ServerState { services: Services(member), limits, http, stop: stop.clone() };
+    let (builders, handshakes) = (Arc::new(Builders::new(&limits)), tls::HandshakeLimiter::default());
+    let server = Server { builders, state: Arc::new(state), handshakes };
     loop {
         let connection = tokio::select! {
             connection = connections.recv() => connection,
             _ = stop.wait_for(|stop| *stop) => break,
         };
-        let Some(Connection { stream, offer, security, slot }) = connection else { break };
+        let Some(Connection { stream, protocols, security, slot }) = connection else { break };
         let watcher = graceful.watcher();
         let opened = match stream {
-            Stream::Tcp(s) => TcpStream::from_std(s).map(|s| server.connect(s, (offer, security), watcher, slot)),
-            Stream::Unix(s) => UnixStream::from_std(s).map(|s| server.connect(s, (offer, security), watcher, slot)),
+            Stream::Tcp(s) => TcpStream::from_std(s).map(|s| server.connect(s, (protocols, security), watcher, slot)),
+            Stream::Unix(s) => UnixStream::from_std(s).map(|s| server.connect(s, (protocols, security), watcher, slot)),
         };
         if let Err(e) = opened {
             tracing::warn!(error = %e, "failed to serve a client connection");
@@ -258,35 +258,35 @@ pub async fn serve<M: Member>(
 /// Returns the error that ended the connection.
 pub async fn serve_one<M, S>(stream: S, member: Arc<M>, limits: Limits) -> Result<(), String>
 where
-    M: Member,
+    M: MemberApi,
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (_running, stop) = watch::channel(false);
-    let web = Arc::default();
-    let port = Port { services: Services(member), limits, web, stop };
+    let http = Arc::default();
+    let state = ServerState { services: Services(member), limits, http, stop };
     let (stream, cork) = tls::cork(stream);
-    let stream = Policed::new(stream, Some(limits.client_pings()), None);
-    let door = Door {
-        port: Arc::new(port),
-        offer: Offer::All,
-        visitor: Visitor { owner: stream.owner(), ..Visitor::default() },
+    let stream = PolicyStream::new(stream, Some(limits.min_client_ping_interval()), None);
+    let handler = ConnectionHandler {
+        server: Arc::new(state),
+        protocols: Protocols::All,
+        conn: ConnectionInfo { owner: stream.owner(), ..ConnectionInfo::default() },
     };
     let builder = builder(&limits);
-    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), door);
-    cork.around(connection.into_owned()).await.map_err(|e| e.to_string())
+    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), handler);
+    cork.drive(connection.into_owned()).await.map_err(|e| e.to_string())
 }
 
 /// State shared by all connections of a network thread.
 struct Server<M> {
     builders: Arc<Builders>,
-    port: Arc<Port<M>>,
+    state: Arc<ServerState<M>>,
     /// Limits TLS handshakes.
-    pace: tls::Pace,
+    handshakes: tls::HandshakeLimiter,
 }
 
 impl<M> Clone for Server<M> {
     fn clone(&self) -> Server<M> {
-        Server { builders: self.builders.clone(), port: self.port.clone(), pace: self.pace.clone() }
+        Server { builders: self.builders.clone(), state: self.state.clone(), handshakes: self.handshakes.clone() }
     }
 }
 
@@ -303,70 +303,70 @@ impl Builders {
     }
 
     /// Returns the builder for a connection. With TLS, an HTTP-only listener also accepts HTTP/2.
-    fn of(&self, offer: Offer, is_encrypted: bool) -> &auto::Builder<TokioExecutor> {
-        match offer {
-            Offer::All => &self.all,
-            Offer::Grpc => &self.grpc,
-            Offer::Http | Offer::Metrics if is_encrypted => &self.all,
-            Offer::Http | Offer::Metrics => &self.http,
+    fn select(&self, protocols: Protocols, is_encrypted: bool) -> &auto::Builder<TokioExecutor> {
+        match protocols {
+            Protocols::All => &self.all,
+            Protocols::Grpc => &self.grpc,
+            Protocols::Http | Protocols::Metrics if is_encrypted => &self.all,
+            Protocols::Http | Protocols::Metrics => &self.http,
         }
     }
 }
 
-impl<M: Member> Server<M> {
+impl<M: MemberApi> Server<M> {
     fn connect<S: Socket>(
         &self,
         stream: S,
-        (offer, security): (Offer, Arc<Security>),
+        (protocols, security): (Protocols, Arc<Security>),
         watcher: Watcher,
         slot: OwnedSemaphorePermit,
     ) {
         if let Security::Plain = *security {
             // Spawn a separate, smaller future that does not include the TLS handshake state.
-            let visitor = Visitor::plain(&stream);
-            tokio::spawn(self.clone().talk(stream, offer, visitor, watcher, slot));
+            let conn = ConnectionInfo::plain(&stream);
+            tokio::spawn(self.clone().serve_connection(stream, protocols, conn, watcher, slot));
             return;
         }
         let server = self.clone();
         tokio::spawn(async move {
-            let mut stop = server.port.stop.clone();
+            let mut stop = server.state.stop.clone();
             let secured = tokio::select! {
-                secured = security.take(stream, &server.pace) => secured,
+                secured = security.accept(stream, &server.handshakes) => secured,
                 _ = stop.wait_for(|stop| *stop) => return,
             };
             match secured {
                 Some(Secured::Plain(stream)) => {
-                    let visitor = Visitor::plain(&stream);
-                    server.talk(stream, offer, visitor, watcher, slot).await;
+                    let conn = ConnectionInfo::plain(&stream);
+                    server.serve_connection(stream, protocols, conn, watcher, slot).await;
                 }
-                Some(Secured::Tls(stream, visitor)) => server.talk(stream, offer, visitor, watcher, slot).await,
+                Some(Secured::Tls(stream, conn)) => server.serve_connection(stream, protocols, conn, watcher, slot).await,
                 None => {}
             }
         });
     }
 
     /// Serves HTTP on a connection whose TLS handshake, if any, is complete.
-    async fn talk<S>(self, stream: S, offer: Offer, visitor: Visitor, watcher: Watcher, slot: OwnedSemaphorePermit)
+    async fn serve_connection<S>(self, stream: S, protocols: Protocols, conn: ConnectionInfo, watcher: Watcher, slot: OwnedSemaphorePermit)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         // Go etcd serves TLS connections with net/http, which does not limit pings.
-        let min_time = (!visitor.is_encrypted).then(|| self.port.limits.client_pings());
+        let min_time = (!conn.is_encrypted).then(|| self.state.limits.min_client_ping_interval());
         let (stream, cork) = tls::cork(stream);
-        let stream = Policed::new(stream, min_time, visitor.remote.as_deref().copied()).holding(slot);
-        let builder = self.builders.of(offer, visitor.is_encrypted);
-        let service = Door { port: self.port, offer, visitor: Visitor { owner: stream.owner(), ..visitor } };
+        let stream = PolicyStream::new(stream, min_time, conn.remote.as_deref().copied()).with_permit(slot);
+        let builder = self.builders.select(protocols, conn.is_encrypted);
+        let service = ConnectionHandler { server: self.state, protocols, conn: ConnectionInfo { owner: stream.owner(), ..conn } };
         let io = TokioIo::new(stream);
         // hyper-util ignores `http1_only` and `http2_only` when upgrades are enabled. Only the gateway needs upgrades.
-        let outcome = match offer {
-            Offer::Grpc | Offer::Metrics => {
-                cork.around(watcher.watch(builder.serve_connection(io, service).into_owned())).await
+        let result = match protocols {
+            Protocols::Grpc | Protocols::Metrics => {
+                cork.drive(watcher.watch(builder.serve_connection(io, service).into_owned())).await
             }
-            Offer::All | Offer::Http => {
-                cork.around(watcher.watch(builder.serve_connection_with_upgrades(io, service).into_owned())).await
+            Protocols::All | Protocols::Http => {
+                cork.drive(watcher.watch(builder.serve_connection_with_upgrades(io, service).into_owned())).await
             }
         };
-        if let Err(e) = outcome {
+        if let Err(e) = result {
             tracing::debug!(error = %e, "client connection ended");
         }
     }

@@ -1,11 +1,11 @@
 //! Helpers shared by the gRPC services, and the handlers of RangeStream, Snapshot and Watch.
 
-use crate::answers::{Body, Streamed, Terms};
-use crate::backend::{Answer, Caller, Member};
+use crate::response_body::{Body, StreamEncoder, StreamOptions};
+use crate::member_api::{ResponseReceiver, Caller, MemberApi};
 use crate::budget::Account;
-use crate::messages::Messages;
+use crate::messages::MessageReader;
 use crate::spans::{self, WatchSpans};
-use crate::streams::{Watching, forward};
+use crate::streams::{WatchResponseStream, forward};
 use api::pb::etcdserverpb as pb;
 use futures_util::TryStreamExt as _;
 use prost::Message as _;
@@ -29,20 +29,20 @@ pub(crate) fn status(e: &api::Error) -> Status {
 }
 
 /// Returns the status for a response whose type does not match its request, which indicates a bug.
-pub(crate) fn unexpected(answer: &Response) -> Status {
-    Status::internal(format!("unexpected response type from the member: {answer:?}"))
+pub(crate) fn unexpected(response: &Response) -> Status {
+    Status::internal(format!("unexpected response type from the member: {response:?}"))
 }
 
-impl<M: Member> Services<M> {
+impl<M: MemberApi> Services<M> {
     /// Sends a request to the member, within a child span if the call is sampled.
-    pub fn call(&self, mut caller: Caller, request: Request) -> Answer {
+    pub fn call(&self, mut caller: Caller, request: Request) -> ResponseReceiver {
         match caller.span.take().and_then(|parent| spans::request_span(&*parent, &request)) {
             Some(span) => spans::end_on_response(span, self.0.call(caller, request)),
             None => self.0.call(caller, request),
         }
     }
 
-    pub async fn ask(&self, caller: Caller, request: Request) -> Result<Response, api::Error> {
+    pub async fn request(&self, caller: Caller, request: Request) -> Result<Response, api::Error> {
         match self.call(caller, request).await.unwrap_or(Err(api::Error::Stopped))? {
             Response::LargeRange(mut encoded) => {
                 let range = pb::RangeResponse::decode(encoded.take(usize::MAX).as_slice());
@@ -52,7 +52,7 @@ impl<M: Member> Services<M> {
         }
     }
 
-    pub fn range_stream(&self, caller: Caller, request: pb::RangeRequest, terms: Terms) -> Body {
+    pub fn range_stream(&self, caller: Caller, request: pb::RangeRequest, options: StreamOptions) -> Body {
         let span = caller.span.as_deref().map(|parent| spans::range_span(parent, "range_streaming", &request));
         // The closure owns the span, which therefore ends with the stream.
         let failed = move |e: api::Error| {
@@ -61,21 +61,21 @@ impl<M: Member> Services<M> {
             }
             status(&e)
         };
-        Streamed::body(self.0.range_stream(caller, request, terms.claim.owner().clone()).map_err(failed), terms)
+        StreamEncoder::body(self.0.range_stream(caller, request, options.claim.owner().clone()).map_err(failed), options)
     }
 
-    pub fn snapshot(&self, caller: Caller, _: pb::SnapshotRequest, terms: Terms) -> Body {
-        Streamed::body(self.0.snapshot(caller).map_err(|e| status(&e)), terms)
+    pub fn snapshot(&self, caller: Caller, _: pb::SnapshotRequest, options: StreamOptions) -> Body {
+        StreamEncoder::body(self.0.snapshot(caller).map_err(|e| status(&e)), options)
     }
 
-    pub fn watch(&self, caller: Caller, requests: Messages, terms: Terms) -> Body {
+    pub fn watch(&self, caller: Caller, requests: MessageReader, options: StreamOptions) -> Body {
         let spans = caller.span.clone().map(|parent| WatchSpans::new(parent, Account::new(requests.owner())));
         let stream = self.0.watch(caller);
         let (failed, failure) = oneshot::channel();
         let ledger = crate::watch_ledger::WatchLedger::new(requests.owner());
-        let watching = Watching::new(stream.responses, stream.taken, failure, ledger.clone());
+        let responses = WatchResponseStream::new(stream.responses, stream.taken, failure, ledger.clone());
         // Read requests in a separate task, so that they are processed even while the client is not reading responses.
         tokio::spawn(forward(requests, stream.requests, failed, ledger, spans.clone()));
-        Streamed::appending(watching.traced(spans), crate::streams::Responses::append, |_| false, terms)
+        StreamEncoder::with_encoder(responses.traced(spans), crate::streams::ResponseBatch::append, |_| false, options)
     }
 }

@@ -3,7 +3,7 @@
 //! Each sampled call has a span. Key-value, lease and watch requests add child spans with the names and attributes of Go
 //! etcd (`etcdserver/v3_server.go`, `v3rpc/watch.go`). Spans contain keys, but never values, passwords or tokens.
 
-use crate::backend::Answer;
+use crate::member_api::ResponseReceiver;
 use crate::budget::{Account, Charge};
 use Attribute::{Bool, Int};
 use api::pb::etcdserverpb as pb;
@@ -24,7 +24,7 @@ const SPAN_COST: usize = 1024 + 2 * KEY_MAX;
 
 /// The connection and trace context with which a call's span starts.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Origin<'a> {
+pub struct SpanOrigin<'a> {
     /// The address that the client connected to.
     pub server: Option<SocketAddr>,
     /// The W3C `traceparent` header, which identifies the trace that the call belongs to.
@@ -33,9 +33,9 @@ pub struct Origin<'a> {
 }
 
 /// Creates tracing spans for gRPC calls.
-pub trait Spans: Debug + Send + Sync {
+pub trait CallTracer: Debug + Send + Sync {
     /// Starts the span of a call. Returns `None` if the call is not sampled.
-    fn begin(&self, service: &'static str, method: &'static str, origin: &Origin<'_>) -> Option<Arc<dyn Span>>;
+    fn begin(&self, service: &'static str, method: &'static str, origin: &SpanOrigin<'_>) -> Option<Arc<dyn Span>>;
 }
 
 /// An open span. It ends when it is dropped, at the latest.
@@ -141,7 +141,7 @@ fn txn_span(parent: &dyn Span, r: &pb::TxnRequest) -> Box<dyn Span> {
 }
 
 /// Passes the member's response on, and ends `span` when it arrives or the call is canceled.
-pub(crate) fn end_on_response(span: Box<dyn Span>, response: Answer) -> Answer {
+pub(crate) fn end_on_response(span: Box<dyn Span>, response: ResponseReceiver) -> ResponseReceiver {
     let (mut sender, receiver) = oneshot::channel();
     tokio::spawn(async move {
         let result = tokio::select! {

@@ -1,9 +1,9 @@
 //! Request forwarding and response encoding for watch streams, and grpc-go's errors for unreadable stream requests.
 
-use crate::answers::{TOGETHER, append, append_begin, append_pieces};
-use crate::backend::Told;
-use crate::courtesy::PIECE;
-use crate::messages::{Messages, PREFIX, Unread};
+use crate::response_body::{BATCH_BYTES, append, append_partial, append_chunks};
+use crate::member_api::WatchOutput;
+use crate::throttle::CHUNK_SIZE;
+use crate::messages::{MessageReader, PREFIX_LEN, ReadError};
 use crate::services::status;
 use crate::spans::WatchSpans;
 use crate::watch_ledger::WatchLedger;
@@ -20,11 +20,11 @@ use tokio_stream::Stream;
 use tonic::Status;
 
 /// The response side of a watch stream. It ends with an error if a request cannot be read or the member stops.
-pub(crate) struct Watching {
-    told: mpsc::Receiver<Told>,
+pub(crate) struct WatchResponseStream {
+    outbox: mpsc::Receiver<WatchOutput>,
     taken: Arc<AtomicUsize>,
     /// The responses of the current burst that have not been sent yet.
-    burst: Option<Parts>,
+    burst: Option<BurstResponses>,
     /// Receives the error that ended the request side. A dropped sender means that the client merely half-closed.
     failed: Option<oneshot::Receiver<Status>>,
     ledger: WatchLedger,
@@ -33,16 +33,16 @@ pub(crate) struct Watching {
 }
 
 /// Watch responses that differ only in their watch ID. They share pre-encoded events, and the header is encoded once.
-pub(crate) struct Parts {
+pub(crate) struct BurstResponses {
     burst: Burst,
     /// Number of the burst's watchers whose response has already been taken.
-    told: usize,
+    sent: usize,
 }
 
 /// One or more watch responses that are ready to be encoded.
-pub(crate) enum Responses {
+pub(crate) enum ResponseBatch {
     One(pb::WatchResponse),
-    Parts(Parts),
+    Burst(BurstResponses),
 }
 
 /// Protobuf field number of `WatchResponse.header`.
@@ -53,137 +53,137 @@ const ID_MAX: usize = 11;
 /// Maximum encoded size of the `header` field, in bytes: a tag, a length and four varint fields.
 const HEADER_MAX: usize = 2 + 4 * ID_MAX;
 
-impl Responses {
+impl ResponseBatch {
     /// Appends the length-prefixed responses to `out`. Returns the tail of the last one if it was too large to copy.
     pub fn append(&self, out: &mut Vec<u8>, gzip: bool) -> Result<Bytes, Status> {
         match self {
-            Responses::One(response) => append(out, response, gzip).map(|()| Bytes::new()),
-            Responses::Parts(parts) => parts.append(out, gzip),
+            ResponseBatch::One(response) => append(out, response, gzip).map(|()| Bytes::new()),
+            ResponseBatch::Burst(batch) => batch.append(out, gzip),
         }
     }
 }
 
-impl Parts {
+impl BurstResponses {
     fn watch_ids(&self) -> &[i64] {
-        &self.burst.watch_ids[self.told..]
+        &self.burst.watch_ids[self.sent..]
     }
 
     /// Returns an upper bound on the encoded size of each response, in bytes.
-    fn each(&self) -> usize {
-        PREFIX + HEADER_MAX + ID_MAX + self.burst.events.encoded().len()
+    fn max_response_len(&self) -> usize {
+        PREFIX_LEN + HEADER_MAX + ID_MAX + self.burst.events.encoded().len()
     }
 
     fn append(&self, out: &mut Vec<u8>, gzip: bool) -> Result<Bytes, Status> {
         let events = self.burst.events.encoded();
         let (mut header, mut id) = ([0; HEADER_MAX], [0; ID_MAX]);
-        let header = field(&mut header, |room| prost::encoding::message::encode(HEADER, &self.burst.header, room));
+        let header = field(&mut header, |buffer| prost::encoding::message::encode(HEADER, &self.burst.header, buffer));
         // Encode fields in field number order, like standard protobuf encoders.
         if let [watch_id] = self.watch_ids()
-            && events.len() > PIECE
+            && events.len() > CHUNK_SIZE
             && !gzip
         {
-            return append_begin(out, &[header, id_field(&mut id, *watch_id)], events.len()).map(|()| events.clone());
+            return append_partial(out, &[header, id_field(&mut id, *watch_id)], events.len()).map(|()| events.clone());
         }
         if !gzip {
-            out.reserve(self.watch_ids().len() * self.each());
+            out.reserve(self.watch_ids().len() * self.max_response_len());
         }
         for watch_id in self.watch_ids() {
-            append_pieces(out, &[header, id_field(&mut id, *watch_id), events], gzip)?;
+            append_chunks(out, &[header, id_field(&mut id, *watch_id), events], gzip)?;
         }
         Ok(Bytes::new())
     }
 
     /// Splits off the leading responses that fit in `max_bytes`, and at least one. Returns `None` if that would be all of them.
-    fn split(&mut self, together: usize) -> Option<Parts> {
-        let count = (together / self.each()).max(1);
+    fn split(&mut self, max_bytes: usize) -> Option<BurstResponses> {
+        let count = (max_bytes / self.max_response_len()).max(1);
         if count >= self.watch_ids().len() {
             return None;
         }
         let (header, events) = (self.burst.header, self.burst.events.clone());
         let burst = Burst { header, watch_ids: self.watch_ids()[..count].to_vec(), events };
-        self.told += count;
-        Some(Parts { burst, told: 0 })
+        self.sent += count;
+        Some(BurstResponses { burst, sent: 0 })
     }
 }
 
-fn id_field(room: &mut [u8; ID_MAX], watch_id: i64) -> &[u8] {
+fn id_field(buffer: &mut [u8; ID_MAX], watch_id: i64) -> &[u8] {
     match watch_id {
         0 => &[],
-        _ => field(room, |room| prost::encoding::int64::encode(WATCH_ID, &watch_id, room)),
+        _ => field(buffer, |buffer| prost::encoding::int64::encode(WATCH_ID, &watch_id, buffer)),
     }
 }
 
 /// Runs `encode` on `buffer` and returns the part that was written.
-fn field(room: &mut [u8], encode: impl FnOnce(&mut &mut [u8])) -> &[u8] {
-    let mut left = &mut *room;
+fn field(buffer: &mut [u8], encode: impl FnOnce(&mut &mut [u8])) -> &[u8] {
+    let mut left = &mut *buffer;
     encode(&mut left);
     let left = left.len();
-    &room[..room.len() - left]
+    &buffer[..buffer.len() - left]
 }
 
-impl Watching {
+impl WatchResponseStream {
     pub fn new(
-        told: mpsc::Receiver<Told>,
+        outbox: mpsc::Receiver<WatchOutput>,
         taken: Arc<AtomicUsize>,
         failed: oneshot::Receiver<Status>,
         ledger: WatchLedger,
-    ) -> Watching {
-        Watching { told, taken, burst: None, failed: Some(failed), ledger, spans: None, ended: false }
+    ) -> WatchResponseStream {
+        WatchResponseStream { outbox, taken, burst: None, failed: Some(failed), ledger, spans: None, ended: false }
     }
 
     /// Reports responses to `spans`, which must also be passed to [`forward`].
-    pub fn traced(self, spans: Option<WatchSpans>) -> Watching {
-        Watching { spans, ..self }
+    pub fn traced(self, spans: Option<WatchSpans>) -> WatchResponseStream {
+        WatchResponseStream { spans, ..self }
     }
 
     /// Returns the next batch of responses from the current burst, if there is one.
-    fn next_parts(&mut self) -> Option<Parts> {
-        self.burst.as_mut()?.split(TOGETHER).or_else(|| self.burst.take())
+    fn next_batch(&mut self) -> Option<BurstResponses> {
+        self.burst.as_mut()?.split(BATCH_BYTES).or_else(|| self.burst.take())
     }
 
     /// Returns the error that ended the request side of the stream, if any.
     fn poll_failed(&mut self, cx: &mut Context<'_>) -> Option<Status> {
         let failed = self.failed.as_mut()?;
-        let Poll::Ready(outcome) = Pin::new(failed).poll(cx) else { return None };
+        let Poll::Ready(result) = Pin::new(failed).poll(cx) else { return None };
         self.failed = None;
-        outcome.ok()
+        result.ok()
     }
 }
 
-impl Stream for Watching {
-    type Item = Result<Responses, Status>;
+impl Stream for WatchResponseStream {
+    type Item = Result<ResponseBatch, Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         if this.ended {
             return Poll::Ready(None);
         }
-        if let Some(why) = this.poll_failed(cx) {
+        if let Some(err) = this.poll_failed(cx) {
             this.ended = true;
-            return Poll::Ready(Some(Err(why)));
+            return Poll::Ready(Some(Err(err)));
         }
         let (responses, count) = loop {
-            if let Some(parts) = this.next_parts() {
-                let count = parts.watch_ids().len();
-                break (Responses::Parts(parts), count);
+            if let Some(batch) = this.next_batch() {
+                let count = batch.watch_ids().len();
+                break (ResponseBatch::Burst(batch), count);
             }
-            let Poll::Ready(told) = this.told.poll_recv(cx) else {
+            let Poll::Ready(output) = this.outbox.poll_recv(cx) else {
                 this.ledger.on_outbox_empty();
                 return Poll::Pending;
             };
-            match told {
-                Some(Told::Response(response)) => {
+            match output {
+                Some(WatchOutput::Response(response)) => {
                     this.ledger.on_response(&response);
                     if let Some(spans) = &this.spans {
                         spans.on_response(&response);
                     }
-                    break (Responses::One(response), 1);
+                    break (ResponseBatch::One(response), 1);
                 }
-                Some(Told::Burst(burst)) => this.burst = Some(Parts { burst, told: 0 }),
-                Some(Told::Revoked(why)) => {
+                Some(WatchOutput::Burst(burst)) => this.burst = Some(BurstResponses { burst, sent: 0 }),
+                Some(WatchOutput::Revoked(err)) => {
                     this.ended = true;
                     // On Unavailable, clientv3 authenticates again and resumes its watchers, or reports why it cannot.
-                    return Poll::Ready(Some(Err(Status::unavailable(why.message()))));
+                    return Poll::Ready(Some(Err(Status::unavailable(err.message()))));
                 }
                 None => {
                     this.ended = true;
@@ -199,15 +199,15 @@ impl Stream for Watching {
 
 /// Forwards a watch stream's requests to the member until either side closes. Responses continue after a half-close. Only dropping the response side ends the stream.
 pub(crate) async fn forward(
-    mut incoming: Messages,
+    mut incoming: MessageReader,
     requests: mpsc::Sender<pb::WatchRequest>,
     failed: oneshot::Sender<Status>,
     ledger: WatchLedger,
     spans: Option<WatchSpans>,
 ) {
-    let why = loop {
+    let err = loop {
         let message = tokio::select! {
-            message = incoming.message() => message.map_err(unreadable),
+            message = incoming.message() => message.map_err(read_error_status),
             () = requests.closed() => return,
         };
         // Decode from a slice to copy the fields, so that watchers do not keep a whole frame alive.
@@ -220,10 +220,10 @@ pub(crate) async fn forward(
         let request = match request {
             Ok(Some(request)) => request,
             Ok(None) => return,
-            Err(why) => break why,
+            Err(err) => break err,
         };
-        if let Err(why) = ledger.on_request(&request) {
-            break why;
+        if let Err(err) = ledger.on_request(&request) {
+            break err;
         }
         if let Some(spans) = &spans {
             spans.on_request(&request);
@@ -231,26 +231,26 @@ pub(crate) async fn forward(
         tokio::select! {
             biased;
             sent = requests.send(request) => if sent.is_err() { return },
-            why = incoming.stalled() => break why,
+            err = incoming.stalled() => break err,
         }
     };
-    count_failure("watch", &why);
+    count_failure("watch", &err);
     // Sending fails only if the client has disconnected.
-    drop(failed.send(why));
+    drop(failed.send(err));
 }
 
 /// Records a failure to receive a stream request in the metrics, unless the client canceled the stream.
-pub(crate) fn count_failure(api: &str, why: &Status) {
-    if why.code() != tonic::Code::Cancelled {
+pub(crate) fn count_failure(api: &str, err: &Status) {
+    if err.code() != tonic::Code::Cancelled {
         crate::metrics::STREAM_FAILURES.with(&["receive", api], crate::metrics::Counter::inc);
     }
 }
 
 /// Returns grpc-go's status for a stream request that cannot be read.
-pub(crate) fn unreadable(why: Unread) -> Status {
-    match why {
-        Unread::Cut => Status::internal("unexpected EOF"),
-        Unread::Refused(why) => why,
+pub(crate) fn read_error_status(err: ReadError) -> Status {
+    match err {
+        ReadError::Truncated => Status::internal("unexpected EOF"),
+        ReadError::Rejected(err) => err,
     }
 }
 
@@ -266,27 +266,27 @@ mod tests {
     use tonic::Code;
 
     #[tokio::test]
-    async fn a_watch_stream_ends_with_what_was_wrong_with_a_request_but_not_by_half_closing() {
+    async fn watch_stream_ends_on_request_error_but_not_half_close() {
         let (responses, incoming) = mpsc::channel(8);
         let (failed, failure) = oneshot::channel();
-        let mut watching = Watching::new(incoming, Arc::default(), failure, WatchLedger::default());
+        let mut stream = WatchResponseStream::new(incoming, Arc::default(), failure, WatchLedger::default());
         failed.send(Status::internal("bad")).unwrap();
-        assert_eq!(watching.next().await.unwrap().err().unwrap().message(), "bad");
-        assert!(watching.next().await.is_none());
+        assert_eq!(stream.next().await.unwrap().err().unwrap().message(), "bad");
+        assert!(stream.next().await.is_none());
         drop(responses);
 
         let (responses, incoming) = mpsc::channel(8);
         let (failed, failure) = oneshot::channel();
-        let mut watching = Watching::new(incoming, Arc::default(), failure, WatchLedger::default());
+        let mut stream = WatchResponseStream::new(incoming, Arc::default(), failure, WatchLedger::default());
         drop(failed);
-        responses.send(Told::Response(pb::WatchResponse::default())).await.unwrap();
-        assert!(watching.next().await.unwrap().is_ok());
+        responses.send(WatchOutput::Response(pb::WatchResponse::default())).await.unwrap();
+        assert!(stream.next().await.unwrap().is_ok());
         drop(responses);
-        assert_eq!(watching.next().await.unwrap().err().unwrap().code(), Code::Unavailable);
+        assert_eq!(stream.next().await.unwrap().err().unwrap().code(), Code::Unavailable);
     }
 
     /// Returns a burst and its individual responses, from a hub with three watchers on one key.
-    fn a_burst(value: usize) -> (Burst, Vec<pb::WatchResponse>) {
+    fn make_burst(value: usize) -> (Burst, Vec<pb::WatchResponse>) {
         use api::pb::mvccpb::KeyValue;
         use store::watch::{Config, Effect, Hub, Input, StreamId};
         let config = Config {
@@ -320,27 +320,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_responses_of_a_burst_are_what_each_would_be_alone() {
-        let long = [(TOGETHER / 2, false, 3), (PIECE, true, 3), (PIECE, false, 3)];
-        for (value, gzip, turns) in [(1, false, 1), (1, true, 1)].into_iter().chain(long) {
-            let (burst, whole) = a_burst(value);
-            let ids: Vec<_> = whole.iter().map(|r| (r.watch_id, r.events.len())).collect();
+    async fn burst_encoding_equals_individual_responses() {
+        let long = [(BATCH_BYTES / 2, false, 3), (CHUNK_SIZE, true, 3), (CHUNK_SIZE, false, 3)];
+        for (value, gzip, batches) in [(1, false, 1), (1, true, 1)].into_iter().chain(long) {
+            let (burst, individual) = make_burst(value);
+            let ids: Vec<_> = individual.iter().map(|r| (r.watch_id, r.events.len())).collect();
             assert_eq!(ids, [(0, 1), (1, 1), (2, 1)]);
-            let (told, incoming) = mpsc::channel(8);
+            let (outbox, incoming) = mpsc::channel(8);
             let (_failed, failure) = oneshot::channel();
             let taken = Arc::<AtomicUsize>::default();
-            let mut watching = Watching::new(incoming, taken.clone(), failure, WatchLedger::default());
-            told.send(Told::Burst(burst.clone())).await.unwrap();
-            let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-            for turn in 1..=turns {
-                let parts = watching.next().await.unwrap().unwrap_or_else(|e| unreachable!("{e}"));
-                let rest = parts.append(&mut ours, gzip).unwrap();
-                assert_eq!(rest.len() > PIECE, value == PIECE && !gzip, "only large uncompressed events are sent without copying");
-                ours.extend(rest);
-                assert_eq!(taken.load(Ordering::Relaxed), whole.len() * turn / turns);
+            let mut stream = WatchResponseStream::new(incoming, taken.clone(), failure, WatchLedger::default());
+            outbox.send(WatchOutput::Burst(burst.clone())).await.unwrap();
+            let (mut actual, mut expected) = (Vec::new(), Vec::new());
+            for index in 1..=batches {
+                let batch = stream.next().await.unwrap().unwrap_or_else(|e| unreachable!("{e}"));
+                let rest = batch.append(&mut actual, gzip).unwrap();
+                assert_eq!(rest.len() > CHUNK_SIZE, value == CHUNK_SIZE && !gzip, "only large uncompressed events are sent without copying");
+                actual.extend(rest);
+                assert_eq!(taken.load(Ordering::Relaxed), individual.len() * index / batches);
             }
-            whole.iter().for_each(|whole| append(&mut theirs, whole, gzip).unwrap());
-            assert_eq!(ours, theirs, "{value} bytes, gzip {gzip}");
+            individual.iter().for_each(|individual| append(&mut expected, individual, gzip).unwrap());
+            assert_eq!(actual, expected, "{value} bytes, gzip {gzip}");
         }
     }
 }

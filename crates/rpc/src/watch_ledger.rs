@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tonic::Status;
 
 /// Bytes of a response to a request while it waits in the stream's outbox.
-const RESPONSE_COST: usize = size_of::<crate::backend::Told>() + 64;
+const RESPONSE_COST: usize = size_of::<crate::member_api::WatchOutput>() + 64;
 /// The member stops taking a stream's requests at about this many unread responses.
 const UNREAD_MAX: usize = 1100;
 

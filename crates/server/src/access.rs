@@ -8,16 +8,16 @@ use api::pb::etcdserverpb as pb;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use store::Applied;
-use store::auth::{Auth, Claim, Wish};
+use store::auth::{Auth, Claim, AccessType};
 
 /// The identity on whose behalf a request is made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Who {
+pub enum Principal {
     /// This member, or a peer that forwards a request it has already authorized. Has root permissions.
     Member,
     /// A client without credentials.
     #[default]
-    Stranger,
+    Anonymous,
     Client(Arc<Client>),
 }
 
@@ -42,7 +42,7 @@ pub struct User {
 
 /// The authorization that a request requires before it is proposed or served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum RequiredAccess {
     /// No check, because the caller is logging in and has only a name and a password.
     Nothing,
     /// Credentials must be valid if present. Permissions are checked when the raft entry is applied.
@@ -66,22 +66,22 @@ pub enum Need {
 }
 
 /// Returns the authorization that `request` requires.
-pub fn need(request: &Request) -> Need {
+pub fn required_access(request: &Request) -> RequiredAccess {
     match request {
-        Request::Authenticate(_) | Request::AssignToken(_) => Need::Nothing,
-        Request::Put(_) | Request::DeleteRange(_) => Need::AtApply,
-        Request::Range(_) => Need::Keys,
-        Request::Txn(r) if store::validate::is_read_only(r) => Need::Keys,
-        Request::Txn(_) => Need::AtApply,
-        Request::LeaseGrant(_) => Need::UserAfterQuota,
+        Request::Authenticate(_) | Request::AssignToken(_) => RequiredAccess::Nothing,
+        Request::Put(_) | Request::DeleteRange(_) => RequiredAccess::AtApply,
+        Request::Range(_) => RequiredAccess::Keys,
+        Request::Txn(r) if store::validate::is_read_only(r) => RequiredAccess::Keys,
+        Request::Txn(_) => RequiredAccess::AtApply,
+        Request::LeaseGrant(_) => RequiredAccess::UserAfterQuota,
         // Permissions on the lease's keys are checked at apply time.
-        Request::LeaseRevoke(_) => Need::User,
-        Request::LeaseKeepAlive(_) => Need::LeaseWriter,
-        Request::LeaseTimeToLive(_) => Need::LeaseReader,
-        Request::LeaseLeases(_) => Need::AllLeasesReader,
-        Request::Status(_) => Need::User,
-        Request::MemberList(_) => Need::UserAtRead,
-        Request::Alarm(r) if r.action == pb::alarm_request::AlarmAction::Get as i32 => Need::User,
+        Request::LeaseRevoke(_) => RequiredAccess::User,
+        Request::LeaseKeepAlive(_) => RequiredAccess::LeaseWriter,
+        Request::LeaseTimeToLive(_) => RequiredAccess::LeaseReader,
+        Request::LeaseLeases(_) => RequiredAccess::AllLeasesReader,
+        Request::Status(_) => RequiredAccess::User,
+        Request::MemberList(_) => RequiredAccess::UserAtRead,
+        Request::Alarm(r) if r.action == pb::alarm_request::AlarmAction::Get as i32 => RequiredAccess::User,
         Request::Alarm(_)
         | Request::Compact(_)
         | Request::Defragment(_)
@@ -93,7 +93,7 @@ pub fn need(request: &Request) -> Need {
         | Request::MemberAdd(_)
         | Request::MemberRemove(_)
         | Request::MemberUpdate(_)
-        | Request::MemberPromote(_) => Need::Admin,
+        | Request::MemberPromote(_) => RequiredAccess::Admin,
         // All but three of these requests require the root role, which is checked at apply time.
         Request::AuthEnable(_)
         | Request::AuthDisable(_)
@@ -110,11 +110,11 @@ pub fn need(request: &Request) -> Need {
         | Request::RoleList(_)
         | Request::RoleDelete(_)
         | Request::RoleGrantPermission(_)
-        | Request::RoleRevokePermission(_) => Need::AtApply,
+        | Request::RoleRevokePermission(_) => RequiredAccess::AtApply,
     }
 }
 
-impl Who {
+impl Principal {
     /// Returns the user name and auth revision to authorize with. Both are empty while auth is disabled.
     ///
     /// # Errors
@@ -124,9 +124,9 @@ impl Who {
             return Ok(Claim::default());
         }
         match self {
-            Who::Member => Ok(auth.root_claim()),
-            Who::Stranger => Ok(Claim::default()),
-            Who::Client(client) => {
+            Principal::Member => Ok(auth.root_claim()),
+            Principal::Anonymous => Ok(Claim::default()),
+            Principal::Client(client) => {
                 let User { name, revision, login_revision } = client.user.as_ref().map_err(Error::clone)?;
                 if login_revision.is_some_and(|login| auth.is_login_revoked(name, login)) {
                     // The errors that Go etcd returns when such a JWT or simple token is used on a key.
@@ -141,54 +141,54 @@ impl Who {
     ///
     /// It is checked against the user's current permissions. Unlike a JWT, unrelated auth changes do not invalidate it.
     #[must_use]
-    pub fn long_lived(&self) -> Who {
-        let Who::Client(client) = self else { return self.clone() };
+    pub fn long_lived(&self) -> Principal {
+        let Principal::Client(client) = self else { return self.clone() };
         let user = client.user.clone().map(|user| User { revision: None, ..user });
-        Who::Client(Arc::new(Client { user, token: client.token.clone() }))
+        Principal::Client(Arc::new(Client { user, token: client.token.clone() }))
     }
 
     /// Returns the client's auth token, for forwarding a request to another member.
     pub fn token(&self) -> Option<&str> {
         match self {
-            Who::Client(client) => client.token.as_deref(),
-            Who::Member | Who::Stranger => None,
+            Principal::Client(client) => client.token.as_deref(),
+            Principal::Member | Principal::Anonymous => None,
         }
     }
 
     /// Returns the caller's identity, or `UserEmpty` if auth is enabled and the caller is anonymous.
-    pub(crate) fn some_user(&self, auth: &Auth) -> Result<Claim, Error> {
+    pub(crate) fn require_user(&self, auth: &Auth) -> Result<Claim, Error> {
         let claim = self.claim(auth)?;
         match self {
-            Who::Stranger if auth.is_enabled() => Err(Error::UserEmpty),
+            Principal::Anonymous if auth.is_enabled() => Err(Error::UserEmpty),
             _ => Ok(claim),
         }
     }
 }
 
 /// Maximum number of cached lease permission checks. Larger than a typical batch of requests needs.
-const LOOKED_MAX: usize = 4096;
+const MAX_CACHED_CHECKS: usize = 4096;
 
 /// Cache of lease permission checks, valid for one applied index.
 ///
 /// A check visits every key of the lease. Without the cache, a lease with 100,000 keys that is renewed 1,000 times per second would monopolize the core thread.
 #[derive(Debug, Default)]
-pub struct Looked {
+pub struct LeaseAccessCache {
     index: u64,
     /// Check results, keyed by user, auth revision, lease ID (0 for all leases) and whether write access is required.
-    verdicts: BTreeMap<(String, u64, i64, bool), Result<(), Error>>,
+    results: BTreeMap<(String, u64, i64, bool), Result<(), Error>>,
 }
 
-impl Looked {
-    fn check(&mut self, applied: &Applied, claim: &Claim, lease: i64, wish: Wish) -> Result<(), Error> {
-        if self.index != applied.index() || self.verdicts.len() >= LOOKED_MAX {
-            *self = Looked { index: applied.index(), verdicts: BTreeMap::new() };
+impl LeaseAccessCache {
+    fn check(&mut self, applied: &Applied, claim: &Claim, lease: i64, access: AccessType) -> Result<(), Error> {
+        if self.index != applied.index() || self.results.len() >= MAX_CACHED_CHECKS {
+            *self = LeaseAccessCache { index: applied.index(), results: BTreeMap::new() };
         }
-        let look = || match lease {
-            0 => applied.leases().try_for_each(|(id, _)| applied.check_lease(claim, id, wish)),
-            id => applied.check_lease(claim, id, wish),
+        let check = || match lease {
+            0 => applied.leases().try_for_each(|(id, _)| applied.check_lease(claim, id, access)),
+            id => applied.check_lease(claim, id, access),
         };
-        let key = (claim.user.clone(), claim.revision, lease, wish == Wish::Write);
-        self.verdicts.entry(key).or_insert_with(look).clone()
+        let key = (claim.user.clone(), claim.revision, lease, access == AccessType::Write);
+        self.results.entry(key).or_insert_with(check).clone()
     }
 }
 
@@ -196,30 +196,30 @@ impl Looked {
 ///
 /// # Errors
 /// The credentials are missing or invalid, or permission is denied.
-pub fn check_admission(who: &Who, request: &Request, applied: &Applied, looked: &mut Looked) -> Result<(), Error> {
+pub fn check_admission(principal: &Principal, request: &Request, applied: &Applied, cache: &mut LeaseAccessCache) -> Result<(), Error> {
     let auth = applied.auth();
     if !auth.is_enabled() {
         return Ok(());
     }
-    match need(request) {
-        Need::Nothing | Need::AtApply | Need::Keys | Need::UserAtRead | Need::UserAfterQuota | Need::LeaseWriter => {
+    match required_access(request) {
+        RequiredAccess::Nothing | RequiredAccess::AtApply | RequiredAccess::Keys | RequiredAccess::UserAtRead | RequiredAccess::UserAfterQuota | RequiredAccess::LeaseWriter => {
             Ok(())
         }
-        Need::User => who.some_user(auth).map(drop),
-        Need::LeaseReader => {
-            let claim = who.some_user(auth)?;
+        RequiredAccess::User => principal.require_user(auth).map(drop),
+        RequiredAccess::LeaseReader => {
+            let claim = principal.require_user(auth)?;
             match request {
                 // No lease has ID 0, which the cache uses to mean all leases.
-                Request::LeaseTimeToLive(r) if r.keys && r.id != 0 => looked.check(applied, &claim, r.id, Wish::Read),
+                Request::LeaseTimeToLive(r) if r.keys && r.id != 0 => cache.check(applied, &claim, r.id, AccessType::Read),
                 _ => Ok(()),
             }
         }
-        Need::AllLeasesReader => {
-            let claim = who.some_user(auth)?;
-            looked.check(applied, &claim, 0, Wish::Read)
+        RequiredAccess::AllLeasesReader => {
+            let claim = principal.require_user(auth)?;
+            cache.check(applied, &claim, 0, AccessType::Read)
         }
-        Need::Admin if failpoint::mutant!("rootCheckForgotten") => Ok(()),
-        Need::Admin => auth.check_admin(&who.claim(auth)?),
+        RequiredAccess::Admin if failpoint::mutant!("rootCheckForgotten") => Ok(()),
+        RequiredAccess::Admin => auth.check_admin(&principal.claim(auth)?),
     }
 }
 
@@ -227,21 +227,21 @@ pub fn check_admission(who: &Who, request: &Request, applied: &Applied, looked: 
 ///
 /// # Errors
 /// The credentials are missing or invalid.
-pub fn check_user(who: &Who, applied: &Applied) -> Result<(), Error> {
-    who.some_user(applied.auth()).map(drop)
+pub fn check_user(principal: &Principal, applied: &Applied) -> Result<(), Error> {
+    principal.require_user(applied.auth()).map(drop)
 }
 
 /// Checks that the caller may renew `lease`, which requires write permission on its keys.
 ///
 /// # Errors
 /// The credentials are missing or invalid, or permission is denied.
-pub fn check_renewal(who: &Who, lease: i64, applied: &Applied, looked: &mut Looked) -> Result<(), Error> {
+pub fn check_renewal(principal: &Principal, lease: i64, applied: &Applied, cache: &mut LeaseAccessCache) -> Result<(), Error> {
     if !applied.auth().is_enabled() {
         return Ok(());
     }
-    let claim = who.some_user(applied.auth())?;
+    let claim = principal.require_user(applied.auth())?;
     // No lease has ID 0, which the cache uses to mean all leases.
-    if lease == 0 { Ok(()) } else { looked.check(applied, &claim, lease, Wish::Write) }
+    if lease == 0 { Ok(()) } else { cache.check(applied, &claim, lease, AccessType::Write) }
 }
 
 /// Checks that the caller may run this read against `applied`.
@@ -250,18 +250,18 @@ pub fn check_renewal(who: &Who, lease: i64, applied: &Applied, looked: &mut Look
 ///
 /// # Errors
 /// The credentials are missing, invalid or from another auth revision, or permission is denied.
-pub fn check_read(who: &Who, request: &Request, applied: &Applied) -> Result<(), Error> {
+pub fn check_read(principal: &Principal, request: &Request, applied: &Applied) -> Result<(), Error> {
     let auth = applied.auth();
     if !auth.is_enabled() {
         return Ok(());
     }
-    match (need(request), request) {
-        (Need::UserAtRead, _) => return who.some_user(auth).map(drop),
-        (Need::Keys, Request::Range(r)) => applied.check_range(&who.claim(auth)?, r)?,
-        (Need::Keys, Request::Txn(r)) => applied.check_txn(&who.claim(auth)?, r)?,
+    match (required_access(request), request) {
+        (RequiredAccess::UserAtRead, _) => return principal.require_user(auth).map(drop),
+        (RequiredAccess::Keys, Request::Range(r)) => applied.check_range(&principal.claim(auth)?, r)?,
+        (RequiredAccess::Keys, Request::Txn(r)) => applied.check_txn(&principal.claim(auth)?, r)?,
         _ => return Ok(()),
     }
-    check_revision(&who.claim(auth)?, auth)
+    check_revision(&principal.claim(auth)?, auth)
 }
 
 /// Checks that the client may see the leader's response to a forwarded request. The leader authorized this member, not the client. `auth_revision` is the auth revision at which the request was admitted.
@@ -271,24 +271,24 @@ pub fn check_read(who: &Who, request: &Request, applied: &Applied) -> Result<(),
 /// # Errors
 /// The response lists lease keys, and either the auth revision has changed or the client may not read them.
 pub fn check_forwarded(
-    who: &Who,
+    principal: &Principal,
     request: &Request,
     response: &Response,
     auth_revision: u64,
-    now: &Applied,
+    applied: &Applied,
 ) -> Result<(), Error> {
-    let auth = now.auth();
-    let (Request::LeaseTimeToLive(asked), Response::LeaseTimeToLive(told)) = (request, response) else { return Ok(()) };
-    if !asked.keys || !auth.is_enabled() || failpoint::mutant!("forwardedKeysUnchecked") {
+    let auth = applied.auth();
+    let (Request::LeaseTimeToLive(request), Response::LeaseTimeToLive(response)) = (request, response) else { return Ok(()) };
+    if !request.keys || !auth.is_enabled() || failpoint::mutant!("forwardedKeysUnchecked") {
         return Ok(());
     }
     if auth.revision() != auth_revision {
         return Err(Error::AuthOldRevision);
     }
-    let claim = who.claim(auth)?;
+    let claim = principal.claim(auth)?;
     match auth.check_admin(&claim) {
         Ok(()) => Ok(()),
-        Err(_) => told.keys.iter().try_for_each(|key| auth.check(&claim, key, &[], Wish::Read)),
+        Err(_) => response.keys.iter().try_for_each(|key| auth.check(&claim, key, &[], AccessType::Read)),
     }
 }
 
@@ -307,12 +307,12 @@ fn check_revision(claim: &Claim, auth: &Auth) -> Result<(), Error> {
 ///
 /// # Errors
 /// `InvalidAuthToken`, `AuthOldRevision` or `UserEmpty`. Any other failure is reported as `PermissionDenied`.
-pub fn check_watch(who: &Who, r: &pb::WatchCreateRequest, applied: &Applied) -> Result<(), Error> {
+pub fn check_watch(principal: &Principal, r: &pb::WatchCreateRequest, applied: &Applied) -> Result<(), Error> {
     if failpoint::mutant!("watchPermissionForgotten") {
         return Ok(());
     }
     let key: &[u8] = if r.key.is_empty() { &[0] } else { &r.key };
-    let allowed = who.claim(applied.auth()).and_then(|c| applied.auth().check(&c, key, &r.range_end, Wish::Read));
+    let allowed = principal.claim(applied.auth()).and_then(|c| applied.auth().check(&c, key, &r.range_end, AccessType::Read));
     allowed.map_err(|e| match e {
         Error::InvalidAuthToken | Error::AuthOldRevision | Error::UserEmpty => e,
         _ => Error::PermissionDenied,

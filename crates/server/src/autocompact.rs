@@ -29,13 +29,13 @@ pub struct AutoCompactor {
     /// Whether a compaction has been attempted. The first attempt waits for the whole retention period.
     tried: bool,
     samples: VecDeque<i64>,
-    done: i64,
+    compacted_revision: i64,
 }
 
 impl AutoCompactor {
     pub fn new(policy: Policy, now_ms: u64) -> AutoCompactor {
         let mut compactor =
-            AutoCompactor { policy, next_ms: now_ms, last_ms: now_ms, tried: false, samples: VecDeque::new(), done: 0 };
+            AutoCompactor { policy, next_ms: now_ms, last_ms: now_ms, tried: false, samples: VecDeque::new(), compacted_revision: 0 };
         if let Policy::Revision { .. } = policy {
             compactor.next_ms = now_ms + REVISION_INTERVAL_MS;
         }
@@ -52,7 +52,7 @@ impl AutoCompactor {
             Policy::Revision { retention } => {
                 self.next_ms = now_ms + REVISION_INTERVAL_MS;
                 let target = revision - retention;
-                (leader && target > 0 && target != self.done).then_some(target)
+                (leader && target > 0 && target != self.compacted_revision).then_some(target)
             }
         }
     }
@@ -68,14 +68,14 @@ impl AutoCompactor {
             self.samples.pop_front();
         }
         let wait = if self.tried { period_ms.min(HOUR_MS) } else { period_ms };
-        let target = target.filter(|target| leader && now_ms - self.last_ms >= wait && *target != self.done)?;
+        let target = target.filter(|target| leader && now_ms - self.last_ms >= wait && *target != self.compacted_revision)?;
         self.tried = true;
         Some(target)
     }
 
     /// Records that the compaction to `revision` succeeded or had already been done.
     pub fn compacted(&mut self, revision: i64, now_ms: u64) {
-        self.done = revision;
+        self.compacted_revision = revision;
         self.last_ms = now_ms;
     }
 }
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_periodic_compaction_is_tried_at_the_next_sample() {
+    fn failed_periodic_compaction_retries_at_next_sample() {
         let mut c = AutoCompactor::new(Policy::Periodic { period_ms: 1000 }, 0);
         let tries: Vec<u64> =
             (0..13).map(|s| s * 100).filter(|&now| c.poll(now, now as i64 + 5, true).is_some()).collect();
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_store_is_compacted_at_the_first_sample_that_has_something_new() {
+    fn idle_store_compacts_at_first_sample_with_new_revision() {
         let mut c = AutoCompactor::new(Policy::Periodic { period_ms: 1000 }, 0);
         let mut compactions = Vec::new();
         for now in (0..50).map(|step| step * 100) {
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn revision_mode_keeps_the_retention_and_skips_what_is_done() {
+    fn revision_mode_keeps_retention_and_skips_compacted_revisions() {
         let mut c = AutoCompactor::new(Policy::Revision { retention: 10 }, 0);
         assert_eq!(c.poll(1, 100, true), None);
         assert_eq!(c.poll(REVISION_INTERVAL_MS, 100, true), Some(90));
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_never_compacts() {
+    fn follower_never_compacts() {
         let mut c = AutoCompactor::new(Policy::Periodic { period_ms: 10 }, 0);
         assert!((0..100).all(|now| c.poll(now, 50, false).is_none()));
     }

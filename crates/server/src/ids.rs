@@ -23,7 +23,7 @@ impl IdGenerator {
     }
 
     /// Returns the next unique ID.
-    pub fn draw(&mut self) -> u64 {
+    pub fn next_id(&mut self) -> u64 {
         self.suffix = (self.suffix + 1) & SUFFIX_MASK;
         self.prefix | self.suffix
     }
@@ -34,17 +34,17 @@ mod tests {
     use super::IdGenerator;
 
     #[test]
-    fn an_id_is_member_time_and_counter() {
+    fn id_combines_member_time_and_counter() {
         let mut ids = IdGenerator::new(0xabcd_1234, 0x12_3456_789a);
-        assert_eq!(ids.draw(), 0x1234_1234_5678_9a01);
-        assert_eq!(ids.draw(), 0x1234_1234_5678_9a02);
+        assert_eq!(ids.next_id(), 0x1234_1234_5678_9a01);
+        assert_eq!(ids.next_id(), 0x1234_1234_5678_9a02);
     }
 
     #[test]
-    fn the_counter_wraps_inside_its_48_bits() {
+    fn counter_wraps_within_48_bits() {
         let mut ids = IdGenerator::new(1, (1 << 40) - 1);
-        let first = (0..255).map(|_| ids.draw()).last().unwrap();
+        let first = (0..255).map(|_| ids.next_id()).last().unwrap();
         assert_eq!(first, 0x0001_ffff_ffff_ffff);
-        assert_eq!(ids.draw(), 0x0001_0000_0000_0000);
+        assert_eq!(ids.next_id(), 0x0001_0000_0000_0000);
     }
 }

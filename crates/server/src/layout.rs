@@ -36,19 +36,19 @@ impl Layout {
     /// A directory is unusable. The message names it, using Go etcd's text.
     pub fn prepare(&self, disk: &SharedDisk) -> Result<Vec<String>, Fatal> {
         let mut warnings = Vec::new();
-        if disk.exists(&self.data.join("proxy")).map_err(|e| access("data", &self.data, &e))? {
+        if disk.exists(&self.data.join("proxy")).map_err(|e| access_error("data", &self.data, &e))? {
             return Err(Fatal::new(format!(
                 "{} holds data of the v2 http proxy, which has already been deprecated in 3.6: remove the directory \
                  'proxy' or choose another --data-dir",
                 self.data.display()
             )));
         }
-        touch_dir(disk, &self.data).map_err(|e| access("data", &self.data, &e))?;
-        touch_dir(disk, &self.member).map_err(|e| access("member", &self.member, &e))?;
-        touch_dir(disk, &self.snap).map_err(|e| access("snapshot", &self.snap, &e))?;
-        disk.sync_dir(&self.member).map_err(|e| access("member", &self.member, &e))?;
-        disk.sync_dir(&self.data).map_err(|e| access("data", &self.data, &e))?;
-        let mode = disk.metadata(&self.data).map_err(|e| access("data", &self.data, &e))?.mode;
+        touch_dir(disk, &self.data).map_err(|e| access_error("data", &self.data, &e))?;
+        touch_dir(disk, &self.member).map_err(|e| access_error("member", &self.member, &e))?;
+        touch_dir(disk, &self.snap).map_err(|e| access_error("snapshot", &self.snap, &e))?;
+        disk.sync_dir(&self.member).map_err(|e| access_error("member", &self.member, &e))?;
+        disk.sync_dir(&self.data).map_err(|e| access_error("data", &self.data, &e))?;
+        let mode = disk.metadata(&self.data).map_err(|e| access_error("data", &self.data, &e))?.mode;
         if mode & 0o777 != 0o700 {
             warnings.push(format!(
                 "check file permission: directory {:?} exist, but the permission is {:o}. The recommended permission \
@@ -60,7 +60,7 @@ impl Layout {
     }
 }
 
-fn access(which: &str, dir: &Path, e: &io::Error) -> Fatal {
+fn access_error(which: &str, dir: &Path, e: &io::Error) -> Fatal {
     Fatal::new(format!("cannot access {which} directory: {}: {e}", dir.display()))
 }
 
@@ -68,7 +68,7 @@ fn access(which: &str, dir: &Path, e: &io::Error) -> Fatal {
 fn touch_dir(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
     disk.create_dir_all(dir, 0o700)?;
     let probe = dir.join(".touch");
-    let named = |e: io::Error| io::Error::new(e.kind(), format!("cannot write {}: {e}", probe.display()));
-    disk.open(&probe, OpenOptions::create()).map_err(named)?;
-    disk.remove_file(&probe).map_err(named)
+    let with_path = |e: io::Error| io::Error::new(e.kind(), format!("cannot write {}: {e}", probe.display()));
+    disk.open(&probe, OpenOptions::create()).map_err(with_path)?;
+    disk.remove_file(&probe).map_err(with_path)
 }

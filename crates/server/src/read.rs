@@ -2,20 +2,20 @@
 
 use crate::{Request, Response};
 use api::pb::etcdserverpb as pb;
-use store::{Applied, Error, Pace, Patience, Ranged};
+use store::{Applied, Error, YieldHook, CancelCheck, RangeOutput};
 
 /// Executes a read. `keep_going` is called periodically, so that the caller can throttle or cancel it.
 ///
 /// # Errors
 /// `Error::Fatal` means that the backend failed and the member must stop. Other errors are returned to the client.
-pub fn run(applied: &Applied, request: Request, patience: Patience<'_>) -> Result<Response, Error> {
-    let pace: Pace<'_> = &|bytes| _ = patience(bytes);
+pub fn run(applied: &Applied, request: Request, keep_going: CancelCheck<'_>) -> Result<Response, Error> {
+    let yield_hook: YieldHook<'_> = &|bytes| _ = keep_going(bytes);
     match request {
-        Request::Range(r) => applied.unhurried_range(&r, patience).map(Response::Range),
-        Request::Txn(r) => applied.unhurried_read_txn(&r, patience).map(Response::Txn),
-        Request::HashKv(r) => hash_kv(applied, r.revision, pace),
+        Request::Range(r) => applied.range_throttled(&r, keep_going).map(Response::Range),
+        Request::Txn(r) => applied.read_txn_throttled(&r, keep_going).map(Response::Txn),
+        Request::HashKv(r) => hash_kv(applied, r.revision, yield_hook),
         Request::Hash(_) => {
-            let hash = applied.hash(pace)?;
+            let hash = applied.hash(yield_hook)?;
             Ok(Response::Hash(pb::HashResponse { header: Some(applied.header()), hash }))
         }
         Request::MemberList(_) => Ok(Response::MemberList(pb::MemberListResponse {
@@ -30,25 +30,25 @@ pub fn run(applied: &Applied, request: Request, patience: Patience<'_>) -> Resul
 ///
 /// # Errors
 /// See [`run`].
-pub fn run_for_the_wire(applied: &Applied, request: Request, patience: Patience<'_>) -> Result<Response, Error> {
-    let Request::Range(r) = request else { return run(applied, request, patience) };
-    Ok(match applied.range_for_the_wire(&r, patience)? {
-        Ranged::Small(range) => Response::Range(range),
-        Ranged::Large(range) => Response::LargeRange(range),
+pub fn run_encoded(applied: &Applied, request: Request, keep_going: CancelCheck<'_>) -> Result<Response, Error> {
+    let Request::Range(r) = request else { return run(applied, request, keep_going) };
+    Ok(match applied.range_encoded(&r, keep_going)? {
+        RangeOutput::Small(range) => Response::Range(range),
+        RangeOutput::Large(range) => Response::LargeRange(range),
     })
 }
 
 /// Executes a read only if it takes microseconds and needs no disk I/O, for threads that must not block. Returns `None` if it must run on a reader thread.
-pub fn quick(applied: &Applied, request: &Request) -> Option<Result<Response, Error>> {
+pub fn try_inline(applied: &Applied, request: &Request) -> Option<Result<Response, Error>> {
     match request {
-        Request::Range(r) => applied.quick_range(r).map(|result| result.map(Response::Range)),
-        Request::Txn(r) => applied.quick_read_txn(r).map(|result| result.map(Response::Txn)),
+        Request::Range(r) => applied.try_range_inline(r).map(|result| result.map(Response::Range)),
+        Request::Txn(r) => applied.try_read_txn_inline(r).map(|result| result.map(Response::Txn)),
         _ => None,
     }
 }
 
-fn hash_kv(applied: &Applied, revision: i64, pace: Pace<'_>) -> Result<Response, Error> {
-    let hash = applied.hash_kv(revision, pace)?;
+fn hash_kv(applied: &Applied, revision: i64, yield_hook: YieldHook<'_>) -> Result<Response, Error> {
+    let hash = applied.hash_kv(revision, yield_hook)?;
     Ok(Response::HashKv(pb::HashKvResponse {
         header: Some(applied.header()),
         hash: hash.hash,

@@ -15,8 +15,8 @@ const SWEEP_MS: u64 = 1000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenChange {
     Assigned { user: String, token: String, auth_revision: u64 },
-    OfUserDropped { user: String },
-    AllDropped,
+    UserInvalidated { user: String },
+    AllInvalidated,
 }
 
 /// The set of valid simple auth tokens.
@@ -41,14 +41,14 @@ impl Tokens {
     }
 
     /// Applies a token change from the raft log.
-    pub fn change(&mut self, change: TokenChange, now_ms: u64) {
+    pub fn apply(&mut self, change: TokenChange, now_ms: u64) {
         match change {
             TokenChange::Assigned { user, token, auth_revision } => {
                 self.sweep(now_ms);
                 self.known.insert(token, Token { user, auth_revision, deadline_ms: now_ms + self.ttl_ms });
             }
-            TokenChange::OfUserDropped { user } => self.known.retain(|_, token| token.user != user),
-            TokenChange::AllDropped => self.known.clear(),
+            TokenChange::UserInvalidated { user } => self.known.retain(|_, token| token.user != user),
+            TokenChange::AllInvalidated => self.known.clear(),
         }
     }
 
@@ -87,31 +87,31 @@ mod tests {
     }
 
     #[test]
-    fn a_token_lives_as_long_as_it_is_used() {
+    fn token_use_extends_ttl() {
         let mut tokens = Tokens::new(100);
-        tokens.change(assigned("alice", "a.1"), 0);
+        tokens.apply(assigned("alice", "a.1"), 0);
         assert_eq!(tokens.user("a.1", 90), user("alice"));
         assert_eq!(tokens.user("a.1", 190), user("alice"));
         assert_eq!(tokens.user("a.1", 291), None);
-        tokens.change(assigned("bob", "b.2"), 2000);
+        tokens.apply(assigned("bob", "b.2"), 2000);
         assert_eq!(tokens.known.len(), 1, "expired tokens should be removed");
     }
 
     #[test]
-    fn tokens_go_with_their_users_and_with_authentication() {
+    fn tokens_are_invalidated_per_user_or_all_at_once() {
         let mut tokens = Tokens::new(100);
         for (user, token) in [("alice", "a.1"), ("alice", "b.2"), ("bob", "c.3")] {
-            tokens.change(assigned(user, token), 0);
+            tokens.apply(assigned(user, token), 0);
         }
-        tokens.change(TokenChange::OfUserDropped { user: "alice".into() }, 1);
+        tokens.apply(TokenChange::UserInvalidated { user: "alice".into() }, 1);
         let users = ["a.1", "b.2", "c.3"].map(|token| tokens.user(token, 1));
         assert_eq!(users, [None, None, user("bob")]);
-        tokens.change(TokenChange::AllDropped, 2);
+        tokens.apply(TokenChange::AllInvalidated, 2);
         assert_eq!(tokens.user("c.3", 2), None);
     }
 
     #[test]
-    fn a_tokens_index_is_a_plain_number_behind_the_only_dot() {
+    fn token_index_must_be_digits_after_single_dot() {
         assert_eq!(index("abc.17"), Some(17));
         assert_eq!(index(".0"), Some(0));
         for bad in ["", "abc", "abc.", "abc.+1", "abc.1.2", "abc.x", "abc.18446744073709551616"] {

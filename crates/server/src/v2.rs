@@ -54,7 +54,7 @@ pub(crate) fn check(found: Result<V2Data, String>, layout: &Layout, drop_v2_data
     let problem = match found {
         Ok(data) if data.is_empty() => return Ok(()),
         Ok(data) => format!("{} holds {data}", layout.data.display()),
-        Err(why) => why,
+        Err(reason) => reason,
     };
     if drop_v2_data {
         tracing::warn!(found = problem, "discarding v2 data because of --v2-deprecation");

@@ -1,22 +1,22 @@
 //! Ends watches whose access has been revoked. Go etcd checks permissions only when a watch is created.
 
-use crate::Who;
+use crate::Principal;
 use std::collections::BTreeMap;
-use store::auth::{Auth, Wish};
+use store::auth::{Auth, AccessType};
 use store::watch::{Effect, Hub, Input, StreamId};
 
 /// The principals of the watch streams of one [`Hub`].
 #[derive(Debug, Default)]
 pub struct WatchAccess {
-    principals: BTreeMap<StreamId, Who>,
+    principals: BTreeMap<StreamId, Principal>,
     /// The auth revision at which watchers were last authorized; `None` if auth was disabled. Enabling auth does not change the revision.
     reviewed: Option<u64>,
 }
 
 impl WatchAccess {
     /// Records that `principal` was authorized to create a watcher on `stream`, in the auth state last passed to `review`.
-    pub fn permitted(&mut self, stream: StreamId, who: &Who) {
-        self.principals.insert(stream, who.long_lived());
+    pub fn permitted(&mut self, stream: StreamId, principal: &Principal) {
+        self.principals.insert(stream, principal.long_lived());
     }
 
     /// Forgets a stream that was closed.
@@ -35,9 +35,9 @@ impl WatchAccess {
         if std::mem::replace(&mut self.reviewed, current) == current || current.is_none() {
             return ended;
         }
-        for (&stream, who) in &self.principals {
-            match who.some_user(auth) {
-                Ok(claim) => hub.cancel_denied(stream, |key, end| auth.check(&claim, key, end, Wish::Read), out),
+        for (&stream, principal) in &self.principals {
+            match principal.require_user(auth) {
+                Ok(claim) => hub.cancel_denied(stream, |key, end| auth.check(&claim, key, end, AccessType::Read), out),
                 Err(error) => ended.push((stream, error)),
             }
         }

@@ -4,8 +4,8 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, MessageType};
 use disk::{Crash, OpenOptions, SimDisk, SimOptions};
 use prost::Message as _;
-use server::member::{Beginning, BootConfig, Choices, Config, Founder, RELEASE_DELAY_MS, RELEASE_ENTRIES};
-use server::{LogWriter, Member, Output, Request};
+use server::member::{InitialCluster, BootConfig, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES};
+use server::{WalWriter, Member, Output, Request};
 use std::path::Path;
 use wal::WalSnapshot;
 
@@ -31,18 +31,18 @@ fn config() -> Config {
         compaction_sleep_ms: 10,
         strict_reconfig_check: true,
         lease_checkpoint_ms: None,
-        choices: Choices::default(),
-        checkpoint_bytes: 1 << 20,
-        checkpoint_ms: 5000,
-        unwritten_bytes: usize::MAX,
+        tuning: Tuning::default(),
+        flush_bytes: 1 << 20,
+        flush_interval_ms: 5000,
+        max_unwritten_bytes: usize::MAX,
     }
 }
 
-fn boot(disk: &SimDisk, initial: Beginning, force: bool) -> (Member<u32>, LogWriter) {
+fn boot(disk: &SimDisk, initial: InitialCluster, force: bool) -> (Member<u32>, WalWriter) {
     try_boot(disk, initial, force).unwrap()
 }
 
-fn try_boot(disk: &SimDisk, initial: Beginning, force: bool) -> Result<(Member<u32>, LogWriter), server::Fatal> {
+fn try_boot(disk: &SimDisk, initial: InitialCluster, force: bool) -> Result<(Member<u32>, WalWriter), server::Fatal> {
     let boot = BootConfig {
         disk: disk.shared(),
         data_dir: "/data".into(),
@@ -55,8 +55,8 @@ fn try_boot(disk: &SimDisk, initial: Beginning, force: bool) -> Result<(Member<u
         now_ms: 0,
         wall_ms: 1_700_000_000_000,
     };
-    let (member, log, _) = Member::boot(boot)?;
-    Ok((member, log))
+    let (member, wal_writer, _) = Member::boot(boot)?;
+    Ok((member, wal_writer))
 }
 
 fn crash(disk: &SimDisk) {
@@ -68,14 +68,14 @@ fn disk() -> SimDisk {
     SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX })
 }
 
-fn founders(ids: &[u64]) -> Beginning {
-    let founder =
-        |id: &u64| Founder { id: *id, name: format!("m{id}"), peer_urls: vec![format!("http://10.0.0.{id}:1")] };
-    Beginning { cluster_id: 7, id: 1, founders: ids.iter().map(founder).collect() }
+fn initial_cluster(ids: &[u64]) -> InitialCluster {
+    let initial_member =
+        |id: &u64| InitialMember { id: *id, name: format!("m{id}"), peer_urls: vec![format!("http://10.0.0.{id}:1")] };
+    InitialCluster { cluster_id: 7, id: 1, members: ids.iter().map(initial_member).collect() }
 }
 
 /// Builds a `MsgApp` from member 2, the leader of term 2, with entries that follow the `count` bootstrap entries.
-fn behind_founders(count: u64, entries: Vec<Entry>) -> Message {
+fn append_after_bootstrap(count: u64, entries: Vec<Entry>) -> Message {
     Message {
         kind: MessageType::MsgApp,
         from: 2,
@@ -90,23 +90,23 @@ fn behind_founders(count: u64, entries: Vec<Entry>) -> Message {
 }
 
 #[test]
-fn who_joined_and_received_nothing_comes_up_without_being_told_again() {
+fn joining_member_with_empty_wal_restarts_without_bootstrap_flags() {
     let disk = disk();
-    let (member, _log) = boot(&disk, Beginning { cluster_id: 7, id: 5, founders: Vec::new() }, false);
+    let (member, _wal_writer) = boot(&disk, InitialCluster { cluster_id: 7, id: 5, members: Vec::new() }, false);
     assert_eq!(member.identity(), (5, 7));
     drop(member);
     crash(&disk);
-    let (member, _log) = boot(&disk, Beginning::default(), false);
+    let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
     assert_eq!((member.identity(), member.leader()), ((5, 7), 0));
 }
 
 #[test]
-fn a_founder_goes_on_alone_in_its_own_name_and_after_any_crash() {
+fn force_new_cluster_keeps_ids_and_survives_crashes() {
     let disk = disk();
-    drop(boot(&disk, founders(&[1, 2, 3]), false));
+    drop(boot(&disk, initial_cluster(&[1, 2, 3]), false));
     for force in [true, true, false] {
         crash(&disk);
-        let (member, _log) = boot(&disk, founders(&[1, 2, 3]), force);
+        let (member, _wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), force);
         let members: Vec<u64> = member.applied().members().iter().map(|m| m.id).collect();
         assert_eq!((member.identity(), member.leader(), members), ((1, 7), 1, vec![1]), "force {force}");
         assert!(member.applied().is_removed(2) && member.applied().is_removed(3));
@@ -115,25 +115,25 @@ fn a_founder_goes_on_alone_in_its_own_name_and_after_any_crash() {
 
 /// Entries from the leader may have been acknowledged to clients, even if the local WAL does not mark them committed.
 #[test]
-fn entries_that_are_not_known_to_be_committed_are_kept() {
+fn force_new_cluster_keeps_uncommitted_entries() {
     let disk = disk();
-    let (mut member, mut log) = boot(&disk, founders(&[1, 2]), false);
+    let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2]), false);
     let context = store::member_json(9, &["http://10.0.0.9:1".into()], "m9");
     let change = ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: 9, context: context.into() };
     let entry =
         api::raft::Entry { term: 2, index: 3, kind: api::raft::EntryKind::ConfChange, data: change.encode().into() };
-    member.receive(behind_founders(2, vec![entry]));
-    member.turn_with(&mut log).unwrap();
-    drop((member, log));
+    member.receive(append_after_bootstrap(2, vec![entry]));
+    member.step_with(&mut wal_writer).unwrap();
+    drop((member, wal_writer));
     crash(&disk);
-    let (member, _log) = boot(&disk, founders(&[1, 2]), true);
+    let (member, _wal_writer) = boot(&disk, initial_cluster(&[1, 2]), true);
     let members: Vec<u64> = member.applied().members().iter().map(|m| m.id).collect();
     assert_eq!((member.leader(), members), (1, vec![1]));
     assert!(member.applied().is_removed(9), "member 9 should have been added and then removed");
 }
 
 /// Simulates a torn write by zeroing one WAL sector inside the first test value (a run of 0x07 bytes).
-fn lose_a_sector(disk: &SimDisk) {
+fn zero_wal_sector(disk: &SimDisk) {
     let path = Path::new("/data/member/wal/0000000000000000-0000000000000000.wal");
     let bytes = disk.shared().read(path, u64::MAX).unwrap();
     let value = bytes.windows(600).position(|window| window.iter().all(|byte| *byte == 7)).unwrap();
@@ -144,17 +144,17 @@ fn lose_a_sector(disk: &SimDisk) {
 
 /// In etcd 3.5, a sole voter commits entries before syncing them, so entries and their commit index share one write.
 #[test]
-fn a_torn_write_of_an_only_member_of_3_5_is_cut_off() {
-    let (member, _log) = try_boot(&torn_with_its_commit_index("3.5.0"), Beginning::default(), false).unwrap();
+fn torn_write_of_single_3_5_member_is_truncated() {
+    let (member, _wal_writer) = try_boot(&disk_with_torn_committed_write("3.5.0"), InitialCluster::default(), false).unwrap();
     assert_eq!((member.leader(), member.applied().revision()), (1, 1));
-    let damage = try_boot(&torn_with_its_commit_index("3.6.0"), Beginning::default(), false).err().unwrap();
-    assert!(damage.to_string().contains("not a torn write"), "{damage}");
+    let error = try_boot(&disk_with_torn_committed_write("3.6.0"), InitialCluster::default(), false).err().unwrap();
+    assert!(error.to_string().contains("not a torn write"), "{error}");
 }
 
-fn torn_with_its_commit_index(cluster_version: &'static str) -> SimDisk {
+fn disk_with_torn_committed_write(cluster_version: &'static str) -> SimDisk {
     let disk = disk();
-    let (member, log) = boot(&disk, founders(&[1]), false);
-    member.stop(log, &mut Vec::new()).unwrap();
+    let (member, wal_writer) = boot(&disk, initial_cluster(&[1]), false);
+    member.stop(wal_writer, &mut Vec::new()).unwrap();
     let db = bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default()).unwrap();
     let mut tx = db.begin().unwrap();
     tx.put(b"cluster", "clusterVersion".into(), cluster_version.into(), bolt::Fill::Half).unwrap();
@@ -169,15 +169,15 @@ fn torn_with_its_commit_index(cluster_version: &'static str) -> SimDisk {
     wal.append(&state, &[entry(last + 1), entry(last + 2)]).unwrap();
     wal.sync().unwrap();
     drop(wal);
-    lose_a_sector(&disk);
+    zero_wal_sector(&disk);
     disk
 }
 
 /// Regression test for simulation seed 844. A learner received entries that the sole voter had already committed. They shared one write with their commit index, and a crash tore the middle of that write.
 #[test]
-fn a_learners_torn_write_is_cut_off_though_its_end_commits_it() {
+fn learner_torn_write_is_truncated_despite_commit_index() {
     let disk = disk();
-    let (mut member, mut log) = boot(&disk, Beginning { cluster_id: 7, id: 5, founders: Vec::new() }, false);
+    let (mut member, mut wal_writer) = boot(&disk, InitialCluster { cluster_id: 7, id: 5, members: Vec::new() }, false);
     let change = |index, kind, node_id: u64| {
         let context = store::member_json(node_id, &[format!("http://10.0.0.{node_id}:1")], "");
         let data = ConfChange { id: index, kind, node_id, context: context.into() }.encode().into();
@@ -195,12 +195,12 @@ fn a_learners_torn_write_is_cut_off_though_its_end_commits_it() {
         let kind = MessageType::MsgApp;
         member.receive(Message { kind, from, to, term, log_term, index, commit, entries, ..Message::default() });
         member.tick(now_ms);
-        member.turn_with(&mut log).unwrap();
+        member.step_with(&mut wal_writer).unwrap();
         let mut outputs = Vec::new();
         member.take_outputs(&mut outputs);
         for output in outputs {
-            if let Output::Checkpoint(job) = output {
-                member.checkpointed(now_ms, job.run(&|_| ()).unwrap()).unwrap();
+            if let Output::Flush(job) = output {
+                member.on_flush_done(now_ms, job.run(&|_| ()).unwrap()).unwrap();
             }
         }
     };
@@ -208,55 +208,55 @@ fn a_learners_torn_write_is_cut_off_though_its_end_commits_it() {
     append(0, vec![change(1, ConfChangeKind::AddNode, 1), change(2, ConfChangeKind::AddLearnerNode, 5)], 100);
     append(2, Vec::new(), 6000);
     append(2, vec![put(3), put(4)], 6100);
-    drop((member, log));
+    drop((member, wal_writer));
     crash(&disk);
-    lose_a_sector(&disk);
-    let (member, _log) = boot(&disk, Beginning::default(), false);
+    zero_wal_sector(&disk);
+    let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
     assert_eq!((member.identity(), member.applied().revision()), ((5, 7), 1));
 }
 
 /// The backend can be ahead of the newest `.snap` file, and raft redelivers the entries in between over several steps. Startup must replay all of them, or raft log compaction drops the rest and the member crashes.
 #[test]
-fn a_start_with_a_long_log_replays_it_whatever_ticks_meanwhile() {
+fn startup_replays_long_wal_before_log_compaction() {
     let disk = disk();
-    let (mut member, mut log) = boot(&disk, founders(&[1]), false);
+    let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1]), false);
     let mut now_ms = 0;
-    let mut pass = |member: &mut Member<u32>, log: &mut LogWriter| {
+    let mut tick = |member: &mut Member<u32>, wal_writer: &mut WalWriter| {
         now_ms += 100;
         member.tick(now_ms);
-        member.turn_with(log).unwrap();
+        member.step_with(wal_writer).unwrap();
         now_ms
     };
     let mut outputs = Vec::new();
     let put = pb::PutRequest { key: "k".into(), value: vec![7; 500].into(), ..Default::default() };
     for round in 0..400 {
-        let now_ms = pass(&mut member, &mut log);
+        let now_ms = tick(&mut member, &mut wal_writer);
         (0..100).for_each(|n| member.call(now_ms, round * 100 + n, Request::Put(put.clone())));
-        member.turn_with(&mut log).unwrap();
+        member.step_with(&mut wal_writer).unwrap();
         member.take_outputs(&mut outputs);
         // These flushes write no `.snap` file, so the replay needs more than one step.
         for output in outputs.drain(..) {
-            if let Output::Checkpoint(job) = output {
-                member.checkpointed(now_ms, job.run(&|_| ()).unwrap()).unwrap();
+            if let Output::Flush(job) = output {
+                member.on_flush_done(now_ms, job.run(&|_| ()).unwrap()).unwrap();
             }
         }
     }
     let revision = member.applied().revision();
-    member.stop(log, &mut outputs).unwrap();
+    member.stop(wal_writer, &mut outputs).unwrap();
     drop(outputs);
-    let (mut member, mut log) = boot(&disk, founders(&[1]), false);
+    let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1]), false);
     for _ in 0..100 {
-        pass(&mut member, &mut log);
+        tick(&mut member, &mut wal_writer);
     }
     assert_eq!((member.leader(), member.applied().revision()), (1, revision));
 }
 
 /// Go etcd 3.5.1 to 3.5.19 did not persist promotions in the `members` bucket (etcd #19557), and before 3.5.26 the bucket could contain removed members (etcd #20967). A member that trusted it would elect itself without a quorum.
 #[test]
-fn who_votes_is_what_the_log_says_whatever_the_page_store_does() {
+fn wal_membership_overrides_stale_members_bucket() {
     let disk = disk();
-    let (member, log) = boot(&disk, founders(&[1, 2, 3]), false);
-    member.stop(log, &mut Vec::new()).unwrap();
+    let (member, wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
+    member.stop(wal_writer, &mut Vec::new()).unwrap();
     let db = bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default()).unwrap();
     let mut tx = db.begin().unwrap();
     for id in [2, 3, 9] {
@@ -265,32 +265,32 @@ fn who_votes_is_what_the_log_says_whatever_the_page_store_does() {
     }
     tx.commit().unwrap();
     drop(db);
-    let (mut member, mut log) = boot(&disk, Beginning::default(), false);
+    let (mut member, mut wal_writer) = boot(&disk, InitialCluster::default(), false);
     for _ in 0..2 {
         let applied = member.applied();
         let conf = applied.conf_state();
         assert_eq!((conf.voters.as_slice(), conf.learners.as_slice(), member.leader()), (&[1, 2, 3][..], &[][..], 0));
         assert!(applied.is_removed(9));
         // The repair must survive a restart.
-        member.stop(log, &mut Vec::new()).unwrap();
-        (member, log) = boot(&disk, Beginning::default(), false);
+        member.stop(wal_writer, &mut Vec::new()).unwrap();
+        (member, wal_writer) = boot(&disk, InitialCluster::default(), false);
     }
 }
 
 /// A crash can preserve entries but lose the commit index written after them.
 #[test]
-fn a_change_of_membership_behind_another_vouches_for_it() {
+fn later_conf_change_implies_earlier_one_is_committed() {
     let disk = disk();
-    let (mut member, mut log) = boot(&disk, founders(&[1, 2, 3]), false);
+    let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
     let change = |id: u64| {
         let context = store::member_json(id, &[format!("http://10.0.0.{id}:1")], "");
         ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: id, context: context.into() }.encode()
     };
     let entry = |(index, id)| Entry { term: 2, index, kind: EntryKind::ConfChange, data: change(id).into() };
-    member.receive(behind_founders(3, [(4, 4), (5, 5)].map(entry).to_vec()));
-    member.turn_with(&mut log).unwrap();
-    drop((member, log));
+    member.receive(append_after_bootstrap(3, [(4, 4), (5, 5)].map(entry).to_vec()));
+    member.step_with(&mut wal_writer).unwrap();
+    drop((member, wal_writer));
     crash(&disk);
-    let (member, _log) = boot(&disk, Beginning::default(), false);
+    let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
     assert_eq!(member.applied().conf_state().voters, [1, 2, 3, 4]);
 }

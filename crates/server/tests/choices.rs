@@ -3,9 +3,9 @@
 use api::pb::etcdserverpb as pb;
 use disk::{SharedDisk, SimDisk, SimOptions};
 use server::member::{
-    Beginning, BootConfig, CheckpointJob, Choices, Config, Founder, RELEASE_DELAY_MS, RELEASE_ENTRIES,
+    InitialCluster, BootConfig, FlushJob, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
 };
-use server::{LogWriter, Member, Output, Request, Response};
+use server::{WalWriter, Member, Output, Request, Response};
 use store::lessor::CHECKPOINT_MS;
 
 const TICK_MS: u64 = 100;
@@ -15,21 +15,21 @@ const BACKLOG: usize = 9000;
 const BACKLOG_BYTES: usize = 700;
 const LEASE: i64 = 77;
 
-type Answer = Result<Response, api::Error>;
+type CallResult = Result<Response, api::Error>;
 
-struct World {
+struct Harness {
     member: Member<&'static str>,
-    log: LogWriter,
+    wal: WalWriter,
     now_ms: u64,
-    answered: Vec<(&'static str, Answer)>,
-    jobs: Vec<CheckpointJob>,
+    responses: Vec<(&'static str, CallResult)>,
+    jobs: Vec<FlushJob>,
 }
 
 fn disk() -> SharedDisk {
     SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }).shared()
 }
 
-fn boot(disk: SharedDisk, choices: Choices) -> BootConfig {
+fn boot(disk: SharedDisk, tuning: Tuning) -> BootConfig {
     let member = Config {
         name: "m1".into(),
         client_urls: vec!["http://127.0.0.1:2379".into()],
@@ -51,12 +51,12 @@ fn boot(disk: SharedDisk, choices: Choices) -> BootConfig {
         compaction_sleep_ms: 1,
         strict_reconfig_check: true,
         lease_checkpoint_ms: None,
-        choices,
-        checkpoint_bytes: usize::MAX,
-        checkpoint_ms: u64::MAX / 2,
-        unwritten_bytes: usize::MAX,
+        tuning,
+        flush_bytes: usize::MAX,
+        flush_interval_ms: u64::MAX / 2,
+        max_unwritten_bytes: usize::MAX,
     };
-    let founders = vec![Founder { id: 1, name: "m1".into(), peer_urls: vec!["http://127.0.0.1:2380".into()] }];
+    let initial_members = vec![InitialMember { id: 1, name: "m1".into(), peer_urls: vec!["http://127.0.0.1:2380".into()] }];
     BootConfig {
         disk,
         data_dir: "/data".into(),
@@ -64,7 +64,7 @@ fn boot(disk: SharedDisk, choices: Choices) -> BootConfig {
         wal: wal::WalOptions::default(),
         store: store::Options::default(),
         member,
-        initial: Ok(Beginning { cluster_id: 7, id: 1, founders }),
+        initial: Ok(InitialCluster { cluster_id: 7, id: 1, members: initial_members }),
         force_new_cluster: None,
         now_ms: 0,
         wall_ms: 1_700_000_000_000,
@@ -75,56 +75,56 @@ fn put(bytes: usize) -> Request {
     Request::Put(pb::PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..Default::default() })
 }
 
-impl World {
-    fn new(choices: Choices) -> World {
-        World::on(disk(), choices)
+impl Harness {
+    fn new(tuning: Tuning) -> Harness {
+        Harness::with_disk(disk(), tuning)
     }
 
-    fn on(disk: SharedDisk, choices: Choices) -> World {
-        World::of(boot(disk, choices))
+    fn with_disk(disk: SharedDisk, tuning: Tuning) -> Harness {
+        Harness::with_config(boot(disk, tuning))
     }
 
-    fn of(boot: BootConfig) -> World {
-        let (member, log, _) = Member::boot(boot).unwrap();
-        let mut world = World { member, log, now_ms: 0, answered: Vec::new(), jobs: Vec::new() };
+    fn with_config(boot: BootConfig) -> Harness {
+        let (member, wal, _) = Member::boot(boot).unwrap();
+        let mut harness = Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() };
         for _ in 0..100 {
-            world.pass();
+            harness.tick();
         }
-        assert_eq!(world.member.leader(), 1);
-        world
+        assert_eq!(harness.member.leader(), 1);
+        harness
     }
 
-    fn pass(&mut self) {
+    fn tick(&mut self) {
         self.now_ms += TICK_MS;
         self.member.tick(self.now_ms);
-        self.settle();
+        self.step();
     }
 
-    fn settle(&mut self) {
-        self.member.turn_with(&mut self.log).unwrap();
-        self.take();
+    fn step(&mut self) {
+        self.member.step_with(&mut self.wal).unwrap();
+        self.collect_outputs();
     }
 
-    fn take(&mut self) {
+    fn collect_outputs(&mut self) {
         let mut outputs = Vec::new();
         self.member.take_outputs(&mut outputs);
         for output in outputs {
             match output {
-                Output::Reply { ticket, result } => self.answered.push((ticket, result)),
-                Output::Checkpoint(job) => self.jobs.push(*job),
+                Output::Reply { responder, result } => self.responses.push((responder, result)),
+                Output::Flush(job) => self.jobs.push(*job),
                 _ => {}
             }
         }
     }
 
-    fn ask(&mut self, ticket: &'static str, request: Request) {
-        self.member.call(self.now_ms, ticket, request);
-        self.settle();
+    fn submit(&mut self, responder: &'static str, request: Request) {
+        self.member.call(self.now_ms, responder, request);
+        self.step();
     }
 
-    fn answer(&mut self, ticket: &str) -> Option<Answer> {
-        let at = self.answered.iter().position(|(of, _)| *of == ticket)?;
-        Some(self.answered.remove(at).1)
+    fn take_response(&mut self, responder: &str) -> Option<CallResult> {
+        let at = self.responses.iter().position(|(name, _)| *name == responder)?;
+        Some(self.responses.remove(at).1)
     }
 
     /// Builds an apply backlog by committing many entries and running only one step.
@@ -132,74 +132,74 @@ impl World {
         for _ in 0..BACKLOG {
             self.member.call(self.now_ms, "put", put(BACKLOG_BYTES));
         }
-        self.member.turn().unwrap();
-        for task in self.member.take_log_tasks() {
-            self.log.take(task).unwrap();
+        self.member.step().unwrap();
+        for task in self.member.take_wal_tasks() {
+            self.wal.execute(task).unwrap();
         }
-        let synced = self.log.sync().unwrap();
-        self.member.logged(synced);
-        self.member.turn().unwrap();
-        self.take();
-        self.answered.clear();
+        let synced = self.wal.sync().unwrap();
+        self.member.on_wal_synced(synced);
+        self.member.step().unwrap();
+        self.collect_outputs();
+        self.responses.clear();
     }
 
     fn finish_jobs(&mut self) {
         while !self.jobs.is_empty() {
             let done = self.jobs.remove(0).run(&|_| ()).unwrap();
-            self.member.checkpointed(self.now_ms, done).unwrap();
-            self.settle();
+            self.member.on_flush_done(self.now_ms, done).unwrap();
+            self.step();
         }
     }
 }
 
 /// As in Go etcd, a client that gets a no-space error and then lists the alarms must see NOSPACE.
 #[test]
-fn who_is_told_that_there_is_no_space_finds_the_alarm_raised() {
+fn nospace_alarm_is_active_before_error_is_returned() {
     const QUOTA: i64 = 200_000;
-    let mut config = boot(disk(), Choices::default());
+    let mut config = boot(disk(), Tuning::default());
     (config.member.quota_bytes, config.store.quota_bytes) = (QUOTA, QUOTA);
-    let mut world = World::of(config);
+    let mut harness = Harness::with_config(config);
     for _ in 0..100 {
-        world.member.call(world.now_ms, "put", put(20_000));
-        while world.answered.is_empty() {
-            world.member.turn_with(&mut world.log).unwrap();
-            world.take();
+        harness.member.call(harness.now_ms, "put", put(20_000));
+        while harness.responses.is_empty() {
+            harness.member.step_with(&mut harness.wal).unwrap();
+            harness.collect_outputs();
         }
-        match world.answer("put") {
+        match harness.take_response("put") {
             Some(Ok(_)) => {}
             Some(Err(e)) => {
                 assert_eq!(e, api::Error::NoSpace);
-                world.member.call(world.now_ms, "status", Request::Status(pb::StatusRequest {}));
-                world.take();
-                let Some(Ok(Response::Status(status))) = world.answer("status") else { panic!("no status") };
+                harness.member.call(harness.now_ms, "status", Request::Status(pb::StatusRequest {}));
+                harness.collect_outputs();
+                let Some(Ok(Response::Status(status))) = harness.take_response("status") else { panic!("no status") };
                 assert!(status.errors.iter().any(|e| e.contains("NOSPACE")), "{:?}", status.errors);
                 return;
             }
-            None => panic!("{:?}", world.answered),
+            None => panic!("{:?}", harness.responses),
         }
     }
     panic!("the quota was never exceeded");
 }
 
 /// Returns a member with one lease and an apply backlog large enough that puts are rejected.
-fn overloaded(choices: Choices) -> World {
-    let mut world = World::new(choices);
-    world.ask("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
-    assert!(matches!(world.answer("grant"), Some(Ok(_))));
-    world.fall_behind();
-    world.member.call(world.now_ms, "late put", put(1));
-    world.take();
-    assert_eq!(world.answer("late put"), Some(Err(api::Error::RequestTooManyRequests)), "the apply backlog should reject puts");
-    world
+fn overloaded(tuning: Tuning) -> Harness {
+    let mut harness = Harness::new(tuning);
+    harness.submit("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
+    assert!(matches!(harness.take_response("grant"), Some(Ok(_))));
+    harness.fall_behind();
+    harness.member.call(harness.now_ms, "late put", put(1));
+    harness.collect_outputs();
+    assert_eq!(harness.take_response("late put"), Some(Err(api::Error::RequestTooManyRequests)), "the apply backlog should reject puts");
+    harness
 }
 
 #[test]
-fn revocations_have_priority_where_the_gate_says_so() {
+fn priority_request_gate_admits_revokes_under_backlog() {
     for priority_request in [false, true] {
-        let mut world = overloaded(Choices { priority_request, ..Choices::default() });
-        world.member.call(world.now_ms, "revoke", Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE }));
-        world.take();
-        let refused = world.answer("revoke");
+        let mut harness = overloaded(Tuning { priority_request, ..Tuning::default() });
+        harness.member.call(harness.now_ms, "revoke", Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE }));
+        harness.collect_outputs();
+        let refused = harness.take_response("revoke");
         match priority_request {
             true => assert_eq!(refused, None, "the revocation should be admitted"),
             false => assert_eq!(refused, Some(Err(api::Error::RequestTooManyRequests))),
@@ -208,61 +208,61 @@ fn revocations_have_priority_where_the_gate_says_so() {
 }
 
 #[test]
-fn keepalives_of_leases_that_are_known_do_not_wait_where_the_gate_says_so() {
+fn fast_keep_alive_gate_skips_apply_wait_for_known_leases() {
     for fast_lease_keep_alive in [false, true] {
-        let mut world = overloaded(Choices { fast_lease_keep_alive, ..Choices::default() });
-        for (ticket, id) in [("known", LEASE), ("unknown", LEASE + 1)] {
-            world.member.call(world.now_ms, ticket, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }));
+        let mut harness = overloaded(Tuning { fast_lease_keep_alive, ..Tuning::default() });
+        for (responder, id) in [("known", LEASE), ("unknown", LEASE + 1)] {
+            harness.member.call(harness.now_ms, responder, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }));
         }
         // Run only one step, so that the keepalives' read index is not applied yet.
-        world.member.turn().unwrap();
-        world.take();
-        assert_eq!(world.answer("unknown"), None, "an unknown lease must wait, because its grant may be unapplied");
-        assert_eq!(world.answer("known").is_some(), fast_lease_keep_alive);
-        world.settle();
-        while world.member.next_tick_ms() <= world.now_ms {
-            world.settle();
+        harness.member.step().unwrap();
+        harness.collect_outputs();
+        assert_eq!(harness.take_response("unknown"), None, "an unknown lease must wait, because its grant may be unapplied");
+        assert_eq!(harness.take_response("known").is_some(), fast_lease_keep_alive);
+        harness.step();
+        while harness.member.next_tick_ms() <= harness.now_ms {
+            harness.step();
         }
-        let ttl = |answer| match answer {
+        let ttl = |response| match response {
             Some(Ok(Response::LeaseKeepAlive(r))) => Some(r.ttl),
             _ => None,
         };
-        assert_eq!(ttl(world.answer("unknown")), Some(0));
-        assert_eq!(ttl(world.answer("known")), (!fast_lease_keep_alive).then_some(1000));
+        assert_eq!(ttl(harness.take_response("unknown")), Some(0));
+        assert_eq!(ttl(harness.take_response("known")), (!fast_lease_keep_alive).then_some(1000));
     }
 }
 
 #[test]
-fn a_checkpoint_starts_after_as_many_entries_as_were_asked_for() {
-    for (checkpoint_entries, checkpoints) in [(None, 0), (Some(5), 4)] {
-        let mut world = World::new(Choices { checkpoint_entries, ..Choices::default() });
-        world.finish_jobs();
+fn flush_starts_after_configured_entry_count() {
+    for (flush_entries, flushes) in [(None, 0), (Some(5), 4)] {
+        let mut harness = Harness::new(Tuning { flush_entries, ..Tuning::default() });
+        harness.finish_jobs();
         let mut seen = 0;
         for _ in 0..20 {
-            world.ask("put", put(1));
-            seen += world.jobs.len();
-            world.finish_jobs();
+            harness.submit("put", put(1));
+            seen += harness.jobs.len();
+            harness.finish_jobs();
         }
-        assert_eq!(seen, checkpoints);
+        assert_eq!(seen, flushes);
     }
 }
 
 #[test]
-fn an_idle_member_flushes_at_once_within_its_allowance() {
+fn idle_member_flushes_immediately_within_allowance() {
     const INTERVAL_MS: u64 = 5000;
-    let mut config = boot(disk(), Choices { idle_checkpoints: 3, ..Choices::default() });
-    config.member.checkpoint_ms = INTERVAL_MS;
-    let mut world = World::of(config);
+    let mut config = boot(disk(), Tuning { idle_flushes: 3, ..Tuning::default() });
+    config.member.flush_interval_ms = INTERVAL_MS;
+    let mut harness = Harness::with_config(config);
     for _ in 0..2 {
         for _ in 0..10 * INTERVAL_MS / TICK_MS {
-            world.pass();
-            world.finish_jobs();
+            harness.tick();
+            harness.finish_jobs();
         }
         // Time does not advance from here, so only the idle allowance and one expired interval can start flushes.
         let flushed = (0..20).map(|_| {
-            world.ask("put", put(1));
-            let flushed = world.jobs.iter().any(CheckpointJob::is_commit);
-            world.finish_jobs();
+            harness.submit("put", put(1));
+            let flushed = harness.jobs.iter().any(FlushJob::is_commit);
+            harness.finish_jobs();
             flushed
         });
         let flushed: Vec<bool> = flushed.collect();
@@ -274,12 +274,12 @@ fn an_idle_member_flushes_at_once_within_its_allowance() {
 #[test]
 fn snapshot_count_alone_triggers_snapshots() {
     let disk = disk();
-    let mut config = boot(disk.clone(), Choices::default());
+    let mut config = boot(disk.clone(), Tuning::default());
     config.member.snapshot_count = 10;
-    let mut world = World::of(config);
-    while world.member.applied().index() < 35 {
-        world.finish_jobs();
-        world.ask("put", put(1));
+    let mut harness = Harness::with_config(config);
+    while harness.member.applied().index() < 35 {
+        harness.finish_jobs();
+        harness.submit("put", put(1));
     }
     let names = disk.read_dir("/data/member/snap".as_ref()).unwrap();
     let index = |name: &String| u64::from_str_radix(name.strip_suffix(".snap")?.split_once('-')?.1, 16).ok();
@@ -290,32 +290,32 @@ fn snapshot_count_alone_triggers_snapshots() {
 
 /// As in Go etcd, old files are purged every 30 s.
 #[test]
-fn as_many_snapshots_and_segments_stay_as_were_asked_for() {
+fn purge_honors_max_snapshots_and_max_wals() {
     let disk = disk();
-    let mut config = boot(disk.clone(), Choices::default());
+    let mut config = boot(disk.clone(), Tuning::default());
     config.wal.segment_bytes = 16 << 10;
     config.member.snapshot_count = 10;
     (config.member.max_snapshots, config.member.max_wals) = (3, 4);
-    let (member, log, _) = Member::boot(config).unwrap();
-    let mut world = World { member, log, now_ms: 0, answered: Vec::new(), jobs: Vec::new() };
-    let count = |folder: &str, end: &str| {
-        let names = disk.read_dir(folder.as_ref()).unwrap().into_iter();
-        names.filter(|name| name.ends_with(end)).count()
+    let (member, wal, _) = Member::boot(config).unwrap();
+    let mut harness = Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() };
+    let count = |dir: &str, suffix: &str| {
+        let names = disk.read_dir(dir.as_ref()).unwrap().into_iter();
+        names.filter(|name| name.ends_with(suffix)).count()
     };
     for round in 0..20 {
         for _ in 0..20 {
-            world.ask("put", put(1000));
+            harness.submit("put", put(1000));
         }
-        world.ask("snapshot", Request::Snapshot(pb::SnapshotRequest {}));
-        world.finish_jobs();
-        world.pass();
-        assert!(world.member.leader() == 1 || round < 12);
+        harness.submit("snapshot", Request::Snapshot(pb::SnapshotRequest {}));
+        harness.finish_jobs();
+        harness.tick();
+        assert!(harness.member.leader() == 1 || round < 12);
     }
     let before = (count("/data/member/snap", ".snap"), count("/data/member/wal", ".wal"));
     assert!(before.0 > 3 && before.1 > 4, "{before:?}");
     for _ in 0..301 {
-        world.pass();
-        world.finish_jobs();
+        harness.tick();
+        harness.finish_jobs();
     }
     assert_eq!((count("/data/member/snap", ".snap"), count("/data/member/wal", ".wal")), (3, 4));
 }
@@ -323,29 +323,29 @@ fn as_many_snapshots_and_segments_stay_as_were_asked_for() {
 /// Returns a disk whose backend has 3 MB of free pages.
 fn bloated() -> SharedDisk {
     let disk = disk();
-    let mut world = World::on(disk.clone(), Choices::default());
+    let mut harness = Harness::with_disk(disk.clone(), Tuning::default());
     for _ in 0..30 {
-        world.ask("put", put(100_000));
+        harness.submit("put", put(100_000));
     }
-    world.ask("defragment", Request::Defragment(pb::DefragmentRequest {}));
-    world.finish_jobs();
-    let revision = world.member.applied().revision();
-    world.ask("compact", Request::Compact(pb::CompactionRequest { revision, physical: true }));
+    harness.submit("defragment", Request::Defragment(pb::DefragmentRequest {}));
+    harness.finish_jobs();
+    let revision = harness.member.applied().revision();
+    harness.submit("compact", Request::Compact(pb::CompactionRequest { revision, physical: true }));
     for _ in 0..10 {
-        world.pass();
-        world.finish_jobs();
+        harness.tick();
+        harness.finish_jobs();
     }
-    assert!(matches!(world.answer("compact"), Some(Ok(_))), "the physical compaction should have finished");
-    world.member.stop(world.log, &mut Vec::new()).unwrap();
+    assert!(matches!(harness.take_response("compact"), Some(Ok(_))), "the physical compaction should have finished");
+    harness.member.stop(harness.wal, &mut Vec::new()).unwrap();
     disk
 }
 
 #[test]
-fn a_start_defragments_if_that_frees_as_much_as_was_asked_for() {
-    let size_after = |least| {
-        let mut world = World::on(bloated(), Choices { defragment_from: least, ..Choices::default() });
-        world.ask("status", Request::Status(pb::StatusRequest {}));
-        match world.answer("status") {
+fn startup_defragments_only_above_threshold() {
+    let size_after = |threshold| {
+        let mut harness = Harness::with_disk(bloated(), Tuning { defrag_threshold_bytes: threshold, ..Tuning::default() });
+        harness.submit("status", Request::Status(pb::StatusRequest {}));
+        match harness.take_response("status") {
             Some(Ok(Response::Status(status))) => status.db_size,
             other => panic!("{other:?}"),
         }
@@ -359,29 +359,29 @@ fn a_start_defragments_if_that_frees_as_much_as_was_asked_for() {
 
 /// The leader checkpoints the remaining lease TTLs every five minutes, and a restart resumes from the checkpoint.
 #[test]
-fn leases_live_as_long_as_was_written_down_where_the_gate_says_so() {
-    for (lease_checkpoint_ms, left) in [(None, 900..=1000), (Some(CHECKPOINT_MS), 600..=720)] {
+fn lease_checkpoint_gate_preserves_remaining_ttl_across_restart() {
+    for (lease_checkpoint_ms, expected_ttl) in [(None, 900..=1000), (Some(CHECKPOINT_MS), 600..=720)] {
         let disk = disk();
         let boot = || {
-            let mut config = boot(disk.clone(), Choices::default());
+            let mut config = boot(disk.clone(), Tuning::default());
             config.member.lease_checkpoint_ms = lease_checkpoint_ms;
-            let (member, log, _) = Member::boot(config).unwrap();
-            World { member, log, now_ms: 0, answered: Vec::new(), jobs: Vec::new() }
+            let (member, wal, _) = Member::boot(config).unwrap();
+            Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() }
         };
-        let mut world = boot();
-        (0..100).for_each(|_| world.pass());
-        world.ask("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
+        let mut harness = boot();
+        (0..100).for_each(|_| harness.tick());
+        harness.submit("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
         for _ in 0..3100 {
-            world.pass();
-            world.finish_jobs();
+            harness.tick();
+            harness.finish_jobs();
         }
-        world.member.stop(world.log, &mut Vec::new()).unwrap();
-        let mut world = boot();
-        (0..100).for_each(|_| world.pass());
-        world.ask("ttl", Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: LEASE, keys: false }));
-        match world.answer("ttl") {
+        harness.member.stop(harness.wal, &mut Vec::new()).unwrap();
+        let mut harness = boot();
+        (0..100).for_each(|_| harness.tick());
+        harness.submit("ttl", Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: LEASE, keys: false }));
+        match harness.take_response("ttl") {
             Some(Ok(Response::LeaseTimeToLive(r))) => {
-                assert!(left.contains(&r.ttl), "{lease_checkpoint_ms:?}: {}", r.ttl)
+                assert!(expected_ttl.contains(&r.ttl), "{lease_checkpoint_ms:?}: {}", r.ttl)
             }
             other => panic!("{other:?}"),
         }
@@ -390,30 +390,30 @@ fn leases_live_as_long_as_was_written_down_where_the_gate_says_so() {
 
 /// Deleting a million keys takes seconds. A leader that blocked for that long would lose leadership.
 #[test]
-fn between_steps_of_a_large_deletion_the_member_hears_and_nobody_sees_half_of_it() {
-    let mut world = World::new(Choices { keys_at_once: 2, ..Choices::default() });
+fn large_delete_yields_between_steps_and_stays_atomic() {
+    let mut harness = Harness::new(Tuning { deletes_per_step: 2, ..Tuning::default() });
     for n in 10..80 {
         let key = format!("k{n}").into();
-        world.ask("put", Request::Put(pb::PutRequest { key, value: "v".into(), lease: 0, ..Default::default() }));
+        harness.submit("put", Request::Put(pb::PutRequest { key, value: "v".into(), lease: 0, ..Default::default() }));
     }
-    world.answered.clear();
-    let before = world.member.applied().revision();
+    harness.responses.clear();
+    let before = harness.member.applied().revision();
     let (from, to) = ("k0".into(), "k9".into());
     let delete = pb::DeleteRangeRequest { key: from, range_end: to, prev_kv: true };
-    world.ask("put before it", put(1));
-    world.ask("delete", Request::DeleteRange(delete));
-    world.ask("put behind it", put(2));
-    let mut turns = 0;
-    while world.member.is_half_way() {
-        assert_eq!((world.answer("delete"), world.answer("put behind it")), (None, None));
-        assert_eq!(world.member.applied().revision(), before + 1);
-        assert!(world.member.next_tick_ms() <= world.now_ms, "the next step should be due immediately");
-        turns += 1;
-        world.settle();
+    harness.submit("put before it", put(1));
+    harness.submit("delete", Request::DeleteRange(delete));
+    harness.submit("put behind it", put(2));
+    let mut steps = 0;
+    while harness.member.is_mid_apply() {
+        assert_eq!((harness.take_response("delete"), harness.take_response("put behind it")), (None, None));
+        assert_eq!(harness.member.applied().revision(), before + 1);
+        assert!(harness.member.next_tick_ms() <= harness.now_ms, "the next step should be due immediately");
+        steps += 1;
+        harness.step();
     }
-    assert!(turns > 1, "{turns}");
-    let Some(Ok(Response::DeleteRange(deleted))) = world.answer("delete") else { panic!("{:?}", world.answered) };
+    assert!(steps > 1, "{steps}");
+    let Some(Ok(Response::DeleteRange(deleted))) = harness.take_response("delete") else { panic!("{:?}", harness.responses) };
     assert_eq!((deleted.deleted, deleted.prev_kvs.len(), deleted.header.unwrap().revision), (70, 70, before + 2));
-    world.settle();
-    assert!(matches!(world.answer("put behind it"), Some(Ok(_))));
+    harness.step();
+    assert!(matches!(harness.take_response("put behind it"), Some(Ok(_))));
 }

@@ -3,23 +3,23 @@
 use api::pb::etcdserverpb as pb;
 use disk::{SharedDisk, SimDisk, SimOptions};
 use server::member::{
-    Beginning, BootConfig, CheckpointJob, Choices, Config, Founder, RELEASE_DELAY_MS, RELEASE_ENTRIES,
+    InitialCluster, BootConfig, FlushJob, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
 };
-use server::{LogWriter, Member, Output, Request, Response};
+use server::{WalWriter, Member, Output, Request, Response};
 
-type Ticket = &'static str;
+type RequestName = &'static str;
 
-struct World {
-    member: Member<Ticket>,
-    log: LogWriter,
+struct Harness {
+    member: Member<RequestName>,
+    wal: WalWriter,
     now_ms: u64,
-    jobs: Vec<CheckpointJob>,
-    answered: Vec<(Ticket, Result<Response, api::Error>)>,
+    jobs: Vec<FlushJob>,
+    responses: Vec<(RequestName, Result<Response, api::Error>)>,
 }
 
 const BATCH: usize = 10;
 const PAUSE_MS: u64 = 20_000;
-const CHECKPOINT_BYTES: usize = 100_000;
+const FLUSH_BYTES: usize = 100_000;
 
 fn boot(disk: SharedDisk) -> BootConfig {
     let member = Config {
@@ -43,10 +43,10 @@ fn boot(disk: SharedDisk) -> BootConfig {
         compaction_sleep_ms: PAUSE_MS,
         strict_reconfig_check: true,
         lease_checkpoint_ms: None,
-        choices: Choices::default(),
-        checkpoint_bytes: CHECKPOINT_BYTES,
-        checkpoint_ms: 5000,
-        unwritten_bytes: usize::MAX,
+        tuning: Tuning::default(),
+        flush_bytes: FLUSH_BYTES,
+        flush_interval_ms: 5000,
+        max_unwritten_bytes: usize::MAX,
     };
     BootConfig {
         disk,
@@ -55,10 +55,10 @@ fn boot(disk: SharedDisk) -> BootConfig {
         wal: wal::WalOptions { segment_bytes: 16 << 10, ..wal::WalOptions::default() },
         store: store::Options::default(),
         member,
-        initial: Ok(Beginning {
+        initial: Ok(InitialCluster {
             cluster_id: 1,
             id: 2,
-            founders: vec![Founder { id: 2, name: "m1".into(), peer_urls: vec!["http://127.0.0.1:2380".into()] }],
+            members: vec![InitialMember { id: 2, name: "m1".into(), peer_urls: vec!["http://127.0.0.1:2380".into()] }],
         }),
         force_new_cluster: None,
         now_ms: 0,
@@ -66,57 +66,57 @@ fn boot(disk: SharedDisk) -> BootConfig {
     }
 }
 
-impl World {
-    fn new() -> World {
+impl Harness {
+    fn new() -> Harness {
         let disk = SimDisk::new(SimOptions { seed: 0, capacity: u64::MAX }).shared();
-        let (member, log, _) = Member::boot(boot(disk)).unwrap();
-        let mut world = World { member, log, now_ms: 0, jobs: Vec::new(), answered: Vec::new() };
-        while world.member.leader() == 0 {
-            world.pass(100);
+        let (member, wal, _) = Member::boot(boot(disk)).unwrap();
+        let mut harness = Harness { member, wal, now_ms: 0, jobs: Vec::new(), responses: Vec::new() };
+        while harness.member.leader() == 0 {
+            harness.advance(100);
         }
-        world.pass(100);
-        world
+        harness.advance(100);
+        harness
     }
 
-    fn pass(&mut self, ms: u64) {
+    fn advance(&mut self, ms: u64) {
         self.now_ms += ms;
         self.member.tick(self.now_ms);
-        self.turn();
+        self.step();
     }
 
-    fn turn(&mut self) {
-        self.member.turn_with(&mut self.log).unwrap();
+    fn step(&mut self) {
+        self.member.step_with(&mut self.wal).unwrap();
         let mut outputs = Vec::new();
         self.member.take_outputs(&mut outputs);
         for output in outputs {
             match output {
-                Output::Reply { ticket, result } => self.answered.push((ticket, result)),
-                Output::Checkpoint(job) => self.jobs.push(*job),
+                Output::Reply { responder: name, result } => self.responses.push((name, result)),
+                Output::Flush(job) => self.jobs.push(*job),
                 _ => {}
             }
         }
     }
 
-    fn ask(&mut self, ticket: Ticket, request: Request) {
-        self.member.call(self.now_ms, ticket, request);
-        self.turn();
+    fn submit(&mut self, name: RequestName, request: Request) {
+        self.member.call(self.now_ms, name, request);
+        self.step();
     }
 
     fn finish_job(&mut self) {
         let done = self.jobs.remove(0).run(&|_| ()).unwrap();
-        self.member.checkpointed(self.now_ms, done).unwrap();
-        self.turn();
+        self.member.on_flush_done(self.now_ms, done).unwrap();
+        self.step();
     }
 }
 
-fn with_history() -> World {
-    let mut world = World::new();
+fn with_history() -> Harness {
+    let mut harness = Harness::new();
     for _ in 0..2 * BATCH {
-        world.ask("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
+        harness.submit("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
     }
-    assert!(world.jobs.is_empty());
-    world.answered.clear();
-    world
+    assert!(harness.jobs.is_empty());
+    harness.responses.clear();
+    harness
 }
 
 fn compaction(revision: i64) -> Request {
@@ -124,72 +124,72 @@ fn compaction(revision: i64) -> Request {
 }
 
 #[test]
-fn a_checkpoint_begun_before_the_last_deletion_does_not_answer() {
-    let mut world = with_history();
-    world.ask("compaction", compaction(12));
-    world.pass(1);
-    world.finish_job();
+fn physical_compaction_waits_for_flush_of_last_deletion() {
+    let mut harness = with_history();
+    harness.submit("compaction", compaction(12));
+    harness.advance(1);
+    harness.finish_job();
     // A periodic flush starts during the compaction's pause and is still running when the pause ends.
-    world.ask("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
-    world.answered.clear();
-    world.pass(PAUSE_MS - 1);
-    world.pass(1);
-    assert!(world.member.next_tick_ms() > world.now_ms, "no work should be due until the flush finishes");
-    world.finish_job();
-    assert!(world.answered.is_empty(), "the compaction must not complete while a record remains");
-    assert_eq!(world.jobs.len(), 1);
-    world.finish_job();
-    assert!(matches!(world.answered[..], [("compaction", Ok(Response::Compact(_)))]));
+    harness.submit("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
+    harness.responses.clear();
+    harness.advance(PAUSE_MS - 1);
+    harness.advance(1);
+    assert!(harness.member.next_tick_ms() > harness.now_ms, "no work should be due until the flush finishes");
+    harness.finish_job();
+    assert!(harness.responses.is_empty(), "the compaction must not complete while a record remains");
+    assert_eq!(harness.jobs.len(), 1);
+    harness.finish_job();
+    assert!(matches!(harness.responses[..], [("compaction", Ok(Response::Compact(_)))]));
 }
 
 #[test]
-fn a_compaction_is_answered_though_a_later_one_goes_on() {
-    let mut world = with_history();
-    world.ask("first", compaction(5));
-    world.ask("second", compaction(8));
-    world.ask("too late", compaction(3));
+fn physical_compaction_completes_while_later_one_runs() {
+    let mut harness = with_history();
+    harness.submit("first", compaction(5));
+    harness.submit("second", compaction(8));
+    harness.submit("too late", compaction(3));
     for expected in [&["first"][..], &["second", "too late"]] {
-        world.pass(1);
-        world.finish_job();
-        let answered: Vec<_> = world.answered.drain(..).map(|(ticket, _)| ticket).collect();
-        assert_eq!(answered, expected);
+        harness.advance(1);
+        harness.finish_job();
+        let completed: Vec<_> = harness.responses.drain(..).map(|(name, _)| name).collect();
+        assert_eq!(completed, expected);
     }
 }
 
 #[test]
-fn the_index_is_gone_through_at_once_at_rest_and_a_step_a_millisecond_beside_writes() {
-    let mut world = World::new();
+fn index_compaction_is_rate_limited_only_under_writes() {
+    let mut harness = Harness::new();
     let put = |n: usize| Request::Put(pb::PutRequest { key: n.to_string().into(), ..Default::default() });
-    (0..5 * BATCH).for_each(|n| world.ask("put", put(n)));
-    world.ask("compaction", compaction(2));
-    world.pass(0);
-    assert!(world.member.compacts_at(world.now_ms));
-    world.member.call(world.now_ms, "put", put(0));
+    (0..5 * BATCH).for_each(|n| harness.submit("put", put(n)));
+    harness.submit("compaction", compaction(2));
+    harness.advance(0);
+    assert!(harness.member.compacts_at(harness.now_ms));
+    harness.member.call(harness.now_ms, "put", put(0));
     for _ in ["put pending", "put applied"] {
-        assert!(!world.member.compacts_at(world.now_ms) && world.member.compacts_at(world.now_ms + 1));
-        world.pass(0);
+        assert!(!harness.member.compacts_at(harness.now_ms) && harness.member.compacts_at(harness.now_ms + 1));
+        harness.advance(0);
     }
-    world.pass(1);
-    (0..3).for_each(|_| world.pass(0));
-    assert_eq!(world.jobs.len(), 1, "a flush should start after five index steps");
+    harness.advance(1);
+    (0..3).for_each(|_| harness.advance(0));
+    assert_eq!(harness.jobs.len(), 1, "a flush should start after five index steps");
 }
 
 #[test]
-fn a_sweep_is_at_leisure_unless_much_was_written_during_the_one_before() {
+fn sweep_is_low_priority_unless_write_backlog_is_large() {
     let put =
         |bytes| Request::Put(pb::PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..Default::default() });
-    for (written, at_leisure) in [(5 * CHECKPOINT_BYTES, true), (7 * CHECKPOINT_BYTES, false)] {
-        let mut world = with_history();
-        world.ask("compaction", compaction(12));
-        world.pass(1);
-        assert!(world.jobs[0].is_at_leisure());
-        world.ask("put", put(written));
-        world.pass(PAUSE_MS);
-        world.finish_job();
-        assert_eq!(world.jobs[0].is_at_leisure(), at_leisure, "{written} bytes");
-        world.finish_job();
-        assert!(!world.member.is_compacting());
-        world.ask("put", put(CHECKPOINT_BYTES));
-        assert!(!world.jobs[0].is_at_leisure(), "a flush without compaction work has normal priority");
+    for (written, low_priority) in [(5 * FLUSH_BYTES, true), (7 * FLUSH_BYTES, false)] {
+        let mut harness = with_history();
+        harness.submit("compaction", compaction(12));
+        harness.advance(1);
+        assert!(harness.jobs[0].is_low_priority());
+        harness.submit("put", put(written));
+        harness.advance(PAUSE_MS);
+        harness.finish_job();
+        assert_eq!(harness.jobs[0].is_low_priority(), low_priority, "{written} bytes");
+        harness.finish_job();
+        assert!(!harness.member.is_compacting());
+        harness.submit("put", put(FLUSH_BYTES));
+        assert!(!harness.jobs[0].is_low_priority(), "a flush without compaction work has normal priority");
     }
 }

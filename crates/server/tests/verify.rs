@@ -2,14 +2,14 @@
 
 use api::pb::etcdserverpb as pb;
 use disk::{Crash, SimDisk, SimOptions};
-use server::member::{Beginning, BootConfig, Choices, Config, Founder, RELEASE_DELAY_MS, RELEASE_ENTRIES, Verify};
-use server::{Layout, LogWriter, Member, Request};
+use server::member::{InitialCluster, BootConfig, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Verify};
+use server::{Layout, WalWriter, Member, Request};
 use std::path::Path;
 
 const ALL: Verify = Verify { files: true, state: true };
 
-fn boot(disk: &SimDisk) -> (Member<u32>, LogWriter) {
-    let founder = Founder { id: 1, name: "m1".into(), peer_urls: vec!["http://10.0.0.1:1".into()] };
+fn boot(disk: &SimDisk) -> (Member<u32>, WalWriter) {
+    let initial_member = InitialMember { id: 1, name: "m1".into(), peer_urls: vec!["http://10.0.0.1:1".into()] };
     let boot = BootConfig {
         disk: disk.shared(),
         data_dir: "/data".into(),
@@ -37,38 +37,38 @@ fn boot(disk: &SimDisk) -> (Member<u32>, LogWriter) {
             compaction_sleep_ms: 10,
             strict_reconfig_check: true,
             lease_checkpoint_ms: None,
-            choices: Choices::default(),
-            checkpoint_bytes: 1 << 20,
-            checkpoint_ms: 5000,
-            unwritten_bytes: usize::MAX,
+            tuning: Tuning::default(),
+            flush_bytes: 1 << 20,
+            flush_interval_ms: 5000,
+            max_unwritten_bytes: usize::MAX,
         },
-        initial: Ok(Beginning { cluster_id: 7, id: 1, founders: vec![founder] }),
+        initial: Ok(InitialCluster { cluster_id: 7, id: 1, members: vec![initial_member] }),
         force_new_cluster: None,
         now_ms: 0,
         wall_ms: 1_700_000_000_000,
     };
-    let (member, log, _) = Member::boot(boot).unwrap();
-    (member, log)
+    let (member, wal, _) = Member::boot(boot).unwrap();
+    (member, wal)
 }
 
 /// Returns the disk of a cleanly stopped member, with some puts flushed to the backend.
 fn stopped(verify: Verify) -> SimDisk {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
-    let (mut member, mut log) = boot(&disk);
+    let (mut member, mut wal) = boot(&disk);
     member.verify(verify).unwrap();
     for n in 0..20 {
         let put = pb::PutRequest { key: "k".into(), value: vec![n; 100].into(), ..Default::default() };
         member.call(0, u32::from(n), Request::Put(put));
-        member.turn_with(&mut log).unwrap();
+        member.step_with(&mut wal).unwrap();
     }
-    member.stop_and_verify(log, verify, &mut Vec::new()).unwrap();
+    member.stop_and_verify(wal, verify, &mut Vec::new()).unwrap();
     disk.crash_now();
     disk.reboot(Crash::Lose);
     disk
 }
 
 /// Writes a key and value directly to the backend file, bypassing the member.
-fn forge(disk: &SimDisk, bucket: &str, key: &[u8], value: &[u8]) {
+fn corrupt(disk: &SimDisk, bucket: &str, key: &[u8], value: &[u8]) {
     let db = bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default()).unwrap();
     let mut tx = db.begin().unwrap();
     let (key, value) = (bytes::Bytes::copy_from_slice(key), bytes::Bytes::copy_from_slice(value));
@@ -77,14 +77,14 @@ fn forge(disk: &SimDisk, bucket: &str, key: &[u8], value: &[u8]) {
 }
 
 #[test]
-fn a_sound_directory_passes_and_the_variable_changes_nothing() {
-    let image = |verify| {
+fn healthy_directory_passes_and_is_not_modified() {
+    let db_bytes = |verify| {
         let disk = stopped(verify);
         let db = bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default()).unwrap();
         let mut bytes = Vec::new();
         db.view()
-            .write_to(&mut |piece| {
-                bytes.extend_from_slice(piece);
+            .write_to(&mut |chunk| {
+                bytes.extend_from_slice(chunk);
                 Ok(())
             })
             .unwrap();
@@ -93,42 +93,42 @@ fn a_sound_directory_passes_and_the_variable_changes_nothing() {
         verify.directory(&disk.shared(), &layout, store::Options::default()).unwrap();
         bytes
     };
-    assert!(image(ALL) == image(Verify::default()), "verification modified the database");
+    assert!(db_bytes(ALL) == db_bytes(Verify::default()), "verification modified the database");
 }
 
 #[test]
-fn a_broken_invariant_is_found_when_it_is_asked_for() {
-    let forgeries: [(&str, &[u8], &[u8], &str); 1] = [("members_removed", b"1", b"removed", "member 1 is both active and marked as removed")];
-    for (bucket, key, value, name) in forgeries {
+fn violation_is_reported_only_when_check_is_enabled() {
+    let corruptions: [(&str, &[u8], &[u8], &str); 1] = [("members_removed", b"1", b"removed", "member 1 is both active and marked as removed")];
+    for (bucket, key, value, name) in corruptions {
         let disk = stopped(Verify::default());
-        forge(&disk, bucket, key, value);
+        corrupt(&disk, bucket, key, value);
         let layout = Layout::new(Path::new("/data"), None);
         let offline = |verify: Verify| verify.directory(&disk.shared(), &layout, store::Options::default());
         offline(Verify::default()).unwrap();
         offline(Verify::parse("storage_wal").unwrap()).unwrap();
-        let why = offline(ALL).unwrap_err().to_string();
-        assert!(why.contains(name) && why.contains("ETCD_VERIFY"), "{why}");
-        let (member, _log) = boot(&disk);
+        let error = offline(ALL).unwrap_err().to_string();
+        assert!(error.contains(name) && error.contains("ETCD_VERIFY"), "{error}");
+        let (member, _wal) = boot(&disk);
         member.verify(Verify::default()).unwrap();
-        let why = member.verify(ALL).unwrap_err().to_string();
-        assert!(why.contains(name), "{why}");
+        let error = member.verify(ALL).unwrap_err().to_string();
+        assert!(error.contains(name), "{error}");
     }
 }
 
 /// Offline verification checks the same index invariant as member startup.
 #[test]
-fn a_page_store_ahead_of_the_log_is_found_offline() {
+fn offline_check_detects_backend_ahead_of_wal() {
     let disk = stopped(Verify::default());
-    forge(&disk, "meta", b"consistent_index", &1_000_000_u64.to_be_bytes());
+    corrupt(&disk, "meta", b"consistent_index", &1_000_000_u64.to_be_bytes());
     let layout = Layout::new(Path::new("/data"), None);
     let offline = |verify: Verify| verify.directory(&disk.shared(), &layout, store::Options::default());
     offline(Verify::parse("assert").unwrap()).unwrap();
-    let why = offline(ALL).unwrap_err().to_string();
-    assert!(why.contains("is ahead of the WAL"), "{why}");
+    let error = offline(ALL).unwrap_err().to_string();
+    assert!(error.contains("is ahead of the WAL"), "{error}");
 }
 
 #[test]
-fn values_are_gos_in_any_case() {
+fn parses_go_values_case_insensitively() {
     assert_eq!(Verify::parse("ALL"), Some(ALL));
     assert_eq!(Verify::parse("assert"), Some(Verify { files: false, state: true }));
     assert_eq!(Verify::parse("Storage_WAL"), Some(Verify { files: true, state: false }));

@@ -11,21 +11,21 @@ use wal::{Wal, WalError, WalSnapshot};
 ///
 /// # Errors
 /// Fails if the WAL does not reach back to that starting point.
-pub fn serve_go(disk: &SharedDisk) -> Result<u64, String> {
-    go_reads(disk).map_err(|e| format!("Go etcd could not start from this data directory: {e}"))
+pub fn check_go_compatible(disk: &SharedDisk) -> Result<u64, String> {
+    recover_like_go(disk).map_err(|e| format!("Go etcd could not start from this data directory: {e}"))
 }
 
-fn go_reads(disk: &SharedDisk) -> Result<u64, WalError> {
-    let (log, snap) = (Path::new("/data/member/wal"), Path::new("/data/member/snap"));
-    if !wal::exists(disk, log)? {
+fn recover_like_go(disk: &SharedDisk) -> Result<u64, WalError> {
+    let (wal_dir, snap_dir) = (Path::new("/data/member/wal"), Path::new("/data/member/snap"));
+    if !wal::exists(disk, wal_dir)? {
         return Ok(0);
     }
-    let recorded = wal::valid_snapshots(disk, log)?;
-    let snapshotter = Snapshotter::new(disk.clone(), snap);
+    let recorded = wal::valid_snapshots(disk, wal_dir)?;
+    let snapshotter = Snapshotter::new(disk.clone(), snap_dir);
     let names = snapshotter.list()?;
     let readable = names.iter().filter_map(|name| snapshotter.load(name).ok()).map(|snapshot| snapshot.metadata);
     let newest = readable.filter_map(|m| recorded.iter().find(|r| (r.index, r.term) == (m.index, m.term))).next();
-    Wal::read_only(disk, log, newest.unwrap_or(&WalSnapshot::default()))?;
+    Wal::read_only(disk, wal_dir, newest.unwrap_or(&WalSnapshot::default()))?;
     Ok(recorded.last().map_or(0, |snapshot| snapshot.index))
 }
 
@@ -34,6 +34,6 @@ fn go_reads(disk: &SharedDisk) -> Result<u64, WalError> {
 /// # Errors
 /// Fails if the file is missing or unreadable.
 pub fn stored_index(disk: &SharedDisk) -> Result<u64, String> {
-    let stored = store::stored_index(disk.clone(), Path::new("/data/member/snap/db"));
+    let stored = store::read_consistent_index(disk.clone(), Path::new("/data/member/snap/db"));
     stored.map_err(|e| format!("failed to read the backend: {e}"))
 }

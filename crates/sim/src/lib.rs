@@ -14,16 +14,16 @@
 //! | `cluster` | multi-member simulation, including the network |
 //! | `parallel` | running seeds on several threads |
 
-mod clocks;
+mod lease_clocks;
 pub mod cluster;
 mod files;
-mod image;
-pub mod lanes;
+mod db_snapshot;
+pub mod parallel;
 pub mod model;
 pub mod ops;
 pub mod rng;
 mod streams;
 pub mod sweep;
-mod verdict;
+mod verify;
 mod watchers;
 pub mod world;

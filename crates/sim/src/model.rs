@@ -8,10 +8,10 @@ mod members;
 mod range;
 mod txn;
 
-pub use auth::{Auth, Claim, PASSWORDS, User, Wish};
+pub use auth::{Auth, AuthInfo, PASSWORDS, User, Access};
 pub use members::{MAX_LEARNERS, Members};
 pub use range::is_filtered;
-pub use txn::{plain, writes_twice};
+pub use txn::{normalize, has_duplicate_key};
 
 use crate::ops::Op;
 use api::pb::etcdserverpb as pb;
@@ -36,7 +36,7 @@ struct Record {
 
 /// The watch event expected for one change to one key.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Happening {
+pub struct KeyEvent {
     pub delete: bool,
     /// The new key-value pair. For a deletion, only the key and mod revision are set.
     pub kv: KeyValue,
@@ -63,7 +63,7 @@ pub struct Model {
     /// The target version, if a downgrade is enabled.
     pub downgrade: Option<String>,
     /// The events of each revision, starting at revision 2. Never compacted.
-    history: Vec<Rc<Vec<Happening>>>,
+    history: Vec<Rc<Vec<KeyEvent>>>,
 }
 
 impl Default for Model {
@@ -87,32 +87,32 @@ impl Default for Model {
 }
 
 /// A write transaction that collects the changes of one revision.
-struct Writing<'a> {
+struct WriteTxn<'a> {
     model: &'a mut Model,
     main: i64,
-    happenings: Vec<Happening>,
+    events: Vec<KeyEvent>,
 }
 
 impl Model {
     /// Like [`Model::apply_as`], for simulations without auth.
     pub fn apply(&mut self, op: &Op) -> Result<Response, api::Error> {
-        self.apply_as(op, &Claim::default(), 0)
+        self.apply_as(op, &AuthInfo::default(), 0)
     }
 
     /// Applies `op`, the log entry at `index`, as the user in `auth_info`, and returns the response or error that etcd would. Response headers contain only the revision.
-    pub fn apply_as(&mut self, op: &Op, claim: &Claim, index: u64) -> Result<Response, api::Error> {
-        if op.is_about_data() && self.alarms.iter().any(|(_, kind)| *kind == pb::AlarmType::Corrupt as i32) {
+    pub fn apply_as(&mut self, op: &Op, auth_info: &AuthInfo, index: u64) -> Result<Response, api::Error> {
+        if op.is_blocked_by_corrupt_alarm() && self.alarms.iter().any(|(_, kind)| *kind == pb::AlarmType::Corrupt as i32) {
             return Err(api::Error::Corrupt);
         }
-        if op.costs() && self.full() {
+        if op.uses_quota() && self.has_nospace_alarm() {
             return Err(api::Error::NoSpace);
         }
         match op {
-            Op::Put(r) => self.check_put_permission(claim, r)?,
-            Op::Delete(r) => self.check_delete(claim, r)?,
-            Op::Txn(r) => self.check_txn(claim, r)?,
-            Op::Revoke { id } => self.check_lease(claim, *id, Wish::Write)?,
-            Op::Auth(r) => return self.apply_auth(r, claim, index),
+            Op::Put(r) => self.check_put_permission(auth_info, r)?,
+            Op::Delete(r) => self.check_delete(auth_info, r)?,
+            Op::Txn(r) => self.check_txn(auth_info, r)?,
+            Op::Revoke { id } => self.check_lease(auth_info, *id, Access::Write)?,
+            Op::Auth(r) => return self.apply_auth(r, auth_info, index),
             Op::Grant { .. } | Op::Compact(_) | Op::Alarm(_) | Op::Downgrade(_) => {}
         }
         match op {
@@ -172,18 +172,18 @@ impl Model {
     }
 
     /// Returns whether a NOSPACE alarm is active, which rejects all requests that need space.
-    pub fn full(&self) -> bool {
+    pub fn has_nospace_alarm(&self) -> bool {
         self.alarms.iter().any(|(_, kind)| *kind == pb::AlarmType::Nospace as i32)
     }
 
-    fn write<R>(&mut self, change: impl FnOnce(&mut Writing<'_>) -> R) -> R {
+    fn write<R>(&mut self, change: impl FnOnce(&mut WriteTxn<'_>) -> R) -> R {
         let main = self.revision + 1;
-        let mut writing = Writing { model: self, main, happenings: Vec::new() };
-        let result = change(&mut writing);
-        let happenings = writing.happenings;
-        if !happenings.is_empty() {
+        let mut txn = WriteTxn { model: self, main, events: Vec::new() };
+        let result = change(&mut txn);
+        let events = txn.events;
+        if !events.is_empty() {
             self.revision = main;
-            self.history.push(Rc::new(happenings));
+            self.history.push(Rc::new(events));
         }
         result
     }
@@ -229,16 +229,16 @@ impl Model {
 
     fn alarm(&mut self, r: &pb::AlarmRequest) -> pb::AlarmResponse {
         use pb::alarm_request::AlarmAction;
-        let it = (r.member_id, r.alarm);
+        let target = (r.member_id, r.alarm);
         let none = r.alarm == pb::AlarmType::None as i32;
         let found: Vec<(u64, i32)> = match r.action() {
             AlarmAction::Get => self.alarms.iter().filter(|a| none || a.1 == r.alarm).copied().collect(),
             AlarmAction::Activate if none => Vec::new(),
             AlarmAction::Activate => {
-                self.alarms.insert(it);
-                vec![it]
+                self.alarms.insert(target);
+                vec![target]
             }
-            AlarmAction::Deactivate => self.alarms.take(&it).into_iter().collect(),
+            AlarmAction::Deactivate => self.alarms.take(&target).into_iter().collect(),
         };
         let alarms = found.into_iter().map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm }).collect();
         pb::AlarmResponse { header: self.header(), alarms }
@@ -267,7 +267,7 @@ impl Model {
     }
 
     /// Returns a range response with all current keys, for comparing states.
-    pub fn everything(&self) -> pb::RangeResponse {
+    pub fn range_all(&self) -> pb::RangeResponse {
         let kvs: Vec<KeyValue> = self.live.values().cloned().collect();
         pb::RangeResponse { header: self.header(), count: kvs.len() as i64, kvs, more: false }
     }
@@ -300,10 +300,10 @@ impl Model {
     /// Returns whether a compaction at the event's revision may have removed it, because only a key's last change in that revision is kept.
     ///
     /// `event` must be borrowed from this model. It is compared by address, since two deletions of a key in one revision are otherwise equal.
-    pub fn may_be_gone(&self, happening: &Happening) -> bool {
-        let Happening { kv, .. } = happening;
-        let last = || self.happenings(kv.mod_revision).iter().rfind(|other| other.kv.key == kv.key);
-        self.compactions.contains(&kv.mod_revision) && !last().is_some_and(|last| std::ptr::eq(last, happening))
+    pub fn may_be_compacted(&self, event: &KeyEvent) -> bool {
+        let KeyEvent { kv, .. } = event;
+        let last = || self.events(kv.mod_revision).iter().rfind(|other| other.kv.key == kv.key);
+        self.compactions.contains(&kv.mod_revision) && !last().is_some_and(|last| std::ptr::eq(last, event))
     }
 
     pub fn value(&self, key: &Bytes) -> Option<Bytes> {
@@ -315,13 +315,13 @@ impl Model {
     }
 
     /// Returns the events of `revision`, or an empty slice if it is outside `2..=self.revision`.
-    pub fn happenings(&self, revision: i64) -> &[Happening] {
+    pub fn events(&self, revision: i64) -> &[KeyEvent] {
         let at = usize::try_from(revision - 2).ok();
         at.and_then(|at| self.history.get(at)).map_or(&[], |h| h.as_slice())
     }
 }
 
-impl Writing<'_> {
+impl WriteTxn<'_> {
     fn put(&mut self, r: &pb::PutRequest) -> pb::PutResponse {
         let old = self.model.live.get(&r.key).cloned();
         let kv = KeyValue {
@@ -334,8 +334,8 @@ impl Writing<'_> {
         };
         self.model.live.insert(r.key.clone(), kv.clone());
         self.record(&r.key, Some(kv.clone()));
-        let prev = self.before(old.clone());
-        self.happenings.push(Happening { delete: false, kv, prev });
+        let prev = self.prev_kv(old.clone());
+        self.events.push(KeyEvent { delete: false, kv, prev });
         pb::PutResponse { header: None, prev_kv: old.filter(|_| r.prev_kv) }
     }
 
@@ -350,13 +350,13 @@ impl Writing<'_> {
         let old = self.model.live.remove(key);
         self.record(key, None);
         let kv = KeyValue { key: key.clone(), mod_revision: self.main, ..KeyValue::default() };
-        let prev = self.before(old.clone());
-        self.happenings.push(Happening { delete: true, kv, prev });
+        let prev = self.prev_kv(old.clone());
+        self.events.push(KeyEvent { delete: true, kv, prev });
         old
     }
 
     /// Returns the `prev_kv` for a watch event, skipping any value written earlier in the same revision.
-    fn before(&self, old: Option<KeyValue>) -> Option<KeyValue> {
+    fn prev_kv(&self, old: Option<KeyValue>) -> Option<KeyValue> {
         match old {
             Some(kv) if kv.mod_revision == self.main => {
                 self.model.at(self.main - 1).into_iter().find(|before| before.key == kv.key)
@@ -366,7 +366,7 @@ impl Writing<'_> {
     }
 
     fn record(&mut self, key: &Bytes, kv: Option<KeyValue>) {
-        let sub = self.happenings.len() as i64;
+        let sub = self.events.len() as i64;
         self.model.records.push(Rc::new(Record { main: self.main, sub, key: key.clone(), kv }));
     }
 }
@@ -385,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compaction_keeps_the_newest_and_a_tombstone_exactly_there() {
+    fn compaction_keeps_latest_value_and_tombstone_at_compact_revision() {
         let mut m = Model::default();
         let put = |k: &'static str| Op::Put(pb::PutRequest { key: k.into(), ..Default::default() });
         let compact = |revision| Op::Compact(pb::CompactionRequest { revision, physical: false });
@@ -398,6 +398,6 @@ mod tests {
         assert_eq!(m.records.len(), 2);
         assert_eq!(m.apply(&compact(5)), Err(api::Error::Compacted));
         assert_eq!(m.apply(&compact(9)), Err(api::Error::FutureRev));
-        assert_eq!(m.happenings(5)[0].prev.as_ref().unwrap().mod_revision, 4);
+        assert_eq!(m.events(5)[0].prev.as_ref().unwrap().mod_revision, 4);
     }
 }

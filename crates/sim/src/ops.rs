@@ -2,9 +2,9 @@
 
 mod auth;
 
-pub use auth::{name, root};
+pub use auth::{user_name, root};
 
-use crate::model::{Model, writes_twice};
+use crate::model::{Model, has_duplicate_key};
 use crate::rng::Rng;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -49,7 +49,7 @@ impl Op {
     pub fn is_refused_with(&self, e: &api::Error) -> bool {
         match e {
             api::Error::RequestTooLarge => self.is_too_large(),
-            api::Error::DuplicateKey => matches!(self, Op::Txn(r) if writes_twice(r)),
+            api::Error::DuplicateKey => matches!(self, Op::Txn(r) if has_duplicate_key(r)),
             _ => false,
         }
     }
@@ -90,12 +90,12 @@ impl Op {
     }
 
     /// Returns whether the operation is rejected while a CORRUPT alarm is active.
-    pub fn is_about_data(&self) -> bool {
+    pub fn is_blocked_by_corrupt_alarm(&self) -> bool {
         !matches!(self, Op::Alarm(_) | Op::Auth(_) | Op::Downgrade(_))
     }
 
     /// Returns whether the operation counts against the backend quota: puts, transactions that contain a put, and lease grants.
-    pub fn costs(&self) -> bool {
+    pub fn uses_quota(&self) -> bool {
         match self {
             Op::Put(_) | Op::Grant { .. } => true,
             Op::Txn(r) => has_put(r),
@@ -118,7 +118,7 @@ pub fn is_nested(r: &pb::TxnRequest) -> bool {
 }
 
 /// Generates random client requests. `serial` makes values and lease IDs unique.
-pub struct Draw<'a> {
+pub struct Generator<'a> {
     pub rng: &'a mut Rng,
     pub model: &'a Model,
     pub serial: u64,
@@ -130,15 +130,15 @@ pub struct Draw<'a> {
     pub auth: bool,
 }
 
-impl Draw<'_> {
+impl Generator<'_> {
     pub fn op(&mut self) -> Op {
-        let full = self.model.full();
+        let full = self.model.has_nospace_alarm();
         match self.rng.below(if full { 44 } else { 40 }) {
             0..=14 => Op::Put(self.put_request()),
             15..=19 => Op::Delete(self.delete_request()),
             20..=28 => Op::Txn(self.txn_request()),
             29..=31 if self.model.lease_ids().len() < LEASES_MAX => {
-                Op::Grant { id: self.new_lease(), ttl: self.draw_ttl() }
+                Op::Grant { id: self.new_lease(), ttl: self.random_ttl() }
             }
             29..=32 => Op::Revoke { id: self.lease_or_unknown() },
             33..=37 => self.compact(),
@@ -187,7 +187,7 @@ impl Draw<'_> {
         let size = match self.rng.below(100) {
             // The largest values, together with another event, exceed the size limit of one watch response.
             0 if self.big_values => {
-                if self.apart().one_in(8) {
+                if self.fork_rng().one_in(8) {
                     600_000
                 } else {
                     60_000
@@ -218,7 +218,7 @@ impl Draw<'_> {
         if self.rng.one_in(8) { self.lease_or_unknown() } else { self.serial as i64 }
     }
 
-    fn draw_ttl(&mut self) -> i64 {
+    fn random_ttl(&mut self) -> i64 {
         let (low, high) = self.ttl;
         (low + self.rng.below(high - low + 1)) as i64
     }
@@ -266,24 +266,24 @@ impl Draw<'_> {
             keys_only: self.rng.one_in(6),
             ..pb::RangeRequest::default()
         };
-        self.arrange(&mut request);
+        self.add_sort_and_filters(&mut request);
         request
     }
 
     /// Returns a separate random generator, so that newly added choices do not change the sequence of existing seeds.
-    fn apart(&self) -> Rng {
-        Rng::new(self.rng.clone().draw())
+    fn fork_rng(&self) -> Rng {
+        Rng::new(self.rng.clone().next_u64())
     }
 
     /// Occasionally adds a sort order and revision filters to the request.
-    fn arrange(&self, r: &mut pb::RangeRequest) {
-        let mut more = self.apart();
-        if more.one_in(3) {
-            (r.sort_order, r.sort_target) = (more.below(3) as i32, more.below(5) as i32);
+    fn add_sort_and_filters(&self, r: &mut pb::RangeRequest) {
+        let mut rng = self.fork_rng();
+        if rng.one_in(3) {
+            (r.sort_order, r.sort_target) = (rng.below(3) as i32, rng.below(5) as i32);
         }
-        if more.one_in(4) {
+        if rng.one_in(4) {
             let now = self.model.revision;
-            let mut near = || if more.one_in(2) { (now - more.below(40) as i64).max(0) } else { 0 };
+            let mut near = || if rng.one_in(2) { (now - rng.below(40) as i64).max(0) } else { 0 };
             (r.min_mod_revision, r.max_mod_revision) = (near(), near());
             (r.min_create_revision, r.max_create_revision) = (near(), near());
         }
@@ -292,7 +292,7 @@ impl Draw<'_> {
     /// Generates a transaction, usually one that passes the duplicate key check.
     fn txn_request(&mut self) -> pb::TxnRequest {
         let txn = self.any_txn();
-        if writes_twice(&txn) && !self.rng.one_in(8) { self.txn_request() } else { txn }
+        if has_duplicate_key(&txn) && !self.rng.one_in(8) { self.txn_request() } else { txn }
     }
 
     fn any_txn(&mut self) -> pb::TxnRequest {

@@ -9,7 +9,7 @@ impl Rng {
         Rng(seed)
     }
 
-    pub fn draw(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -19,7 +19,7 @@ impl Rng {
 
     /// Returns a random number in `[0, n)`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
-        self.draw() % n.max(1)
+        self.next_u64() % n.max(1)
     }
 
     /// Returns true with probability `1 / n`.

@@ -1,13 +1,13 @@
 //! Watch simulation: runs the production watch hub behind a bounded inbox, as the driver does. Simulated clients read their streams at different speeds, reconnect when a stream ends, and check every response.
 
 use crate::model::{Auth, Model};
-use crate::ops::{self, Draw};
+use crate::ops::{self, Generator};
 use crate::rng::Rng;
 use crate::watchers::{Spec, Watcher};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use pb::watch_request::RequestUnion;
-use server::{WatchAccess, Who};
+use server::{WatchAccess, Principal};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use store::watch::{Config, Effect, HistoryJob, HistoryResult, Hub, Input, StreamId};
@@ -16,16 +16,16 @@ use store::{Applied, Change};
 /// Number of slots in a stream's outbox. Smaller than in production, so that a short run can fill it.
 pub const OUTBOX_MAX: usize = 128;
 /// Capacity of a stream's response channel. As in the driver, it has spare slots beyond `OUTBOX_MAX` for responses to client requests.
-const CHANNEL: usize = OUTBOX_MAX + 64;
+const CHANNEL_CAPACITY: usize = OUTBOX_MAX + 64;
 /// Maximum jitter added to a stream's progress interval, in milliseconds. The production driver also adds jitter.
 const JITTER_MS: u64 = 30;
 /// Maximum interval between hub ticks in the liveness phase, in milliseconds.
-const LOOK_MS: u64 = 2000;
+const MAX_TICK_INTERVAL_MS: u64 = 2000;
 /// Maximum number of watchers per client.
 const WATCHERS_MAX: usize = 6;
 
 /// The actual and expected result of authorizing a watch.
-pub struct Permission {
+pub struct Authorization {
     /// The result of the production permission check.
     pub seen: Result<(), api::Error>,
     /// The result according to the model.
@@ -35,17 +35,17 @@ pub struct Permission {
 }
 
 /// A function that authorizes a watch create request.
-pub type Permit<'a> = &'a dyn Fn(&Who, &pb::WatchCreateRequest) -> Permission;
+pub type Authorizer<'a> = &'a dyn Fn(&Principal, &pb::WatchCreateRequest) -> Authorization;
 
 /// Allows every watch, for simulations without auth.
-pub fn anybody(_: &Who, _: &pb::WatchCreateRequest) -> Permission {
-    Permission { seen: Ok(()), expected: Ok(()), auth: Rc::default() }
+pub fn allow_all(_: &Principal, _: &pb::WatchCreateRequest) -> Authorization {
+    Authorization { seen: Ok(()), expected: Ok(()), auth: Rc::default() }
 }
 
 /// A simulated client with one watch stream.
 pub struct Client {
     stream: StreamId,
-    who: Who,
+    principal: Principal,
     /// Requests in flight to the hub.
     requests: VecDeque<Input>,
     /// Responses in flight to the client. Each slot holds one response or one burst of responses.
@@ -55,7 +55,7 @@ pub struct Client {
     /// Create requests that await a response, in the order sent.
     creating: VecDeque<Spec>,
     /// Authorization results for the pending create requests that have reached the hub.
-    permissions: VecDeque<Permission>,
+    permissions: VecDeque<Authorization>,
     watchers: BTreeMap<i64, Watcher>,
     /// Watch IDs with a cancel request that awaits a response.
     canceling: Vec<i64>,
@@ -68,10 +68,10 @@ pub struct Client {
 }
 
 /// A predicate that tests whether a create request uses a particular watch option.
-type Wish = fn(&pb::WatchCreateRequest) -> bool;
+type UsesOption = fn(&pb::WatchCreateRequest) -> bool;
 
 /// The watch options that are counted in reports, with their labels.
-pub const WISHES: [(&str, Wish); 5] = [
+pub const WATCH_OPTIONS: [(&str, UsesOption); 5] = [
     ("watches with filters", |r| !r.filters.is_empty()),
     ("watches with previous values", |r| r.prev_kv),
     ("watches with progress", |r| r.progress_notify),
@@ -102,11 +102,11 @@ pub struct Streams {
     /// Number of response fragments received.
     pub fragments: u64,
     /// Number of progress notifications received.
-    pub bookmarks: u64,
+    pub progress_notifications: u64,
     /// Number of bursts that filled the last slot of an outbox.
     pub full_outboxes: u64,
     /// Number of watches created with each option in [`WATCH_OPTIONS`].
-    pub wishes: [u64; WISHES.len()],
+    pub option_counts: [u64; WATCH_OPTIONS.len()],
     pub gaps: u64,
     pub compacted: u64,
     pub forbidden: u64,
@@ -150,9 +150,9 @@ impl Streams {
             withheld: OUTBOX_MAX - outbox,
             delivered: 0,
             fragments: 0,
-            bookmarks: 0,
+            progress_notifications: 0,
             full_outboxes: 0,
-            wishes: [0; WISHES.len()],
+            option_counts: [0; WATCH_OPTIONS.len()],
             gaps: 0,
             compacted: 0,
             forbidden: 0,
@@ -161,7 +161,7 @@ impl Streams {
             let slowness = [1, 1, 2, 30][rng.below(4) as usize];
             streams.clients.push(Client {
                 stream: StreamId(0),
-                who: ops::root(),
+                principal: ops::root(),
                 requests: VecDeque::new(),
                 responses: VecDeque::new(),
                 outstanding: VecDeque::new(),
@@ -225,7 +225,7 @@ impl Streams {
     }
 
     /// Disconnects a random client and returns it with its watchers, so that it can move to another member.
-    pub fn leave(&mut self, rng: &mut Rng) -> Option<Client> {
+    pub fn detach_client(&mut self, rng: &mut Rng) -> Option<Client> {
         let clients = self.clients.len() as u64;
         let client = (clients > 0).then(|| self.clients.swap_remove(rng.below(clients) as usize))?;
         self.inbox.push_back(Input::Close { stream: client.stream });
@@ -233,7 +233,7 @@ impl Streams {
     }
 
     /// Connects a client that moved from another member, and resumes its watchers.
-    pub fn welcome(&mut self, client: Client, now_ms: u64) {
+    pub fn attach_client(&mut self, client: Client, now_ms: u64) {
         self.clients.push(client);
         self.connect(self.clients.len() - 1, now_ms);
     }
@@ -249,14 +249,14 @@ impl Streams {
     }
 
     /// Makes the hub resync if it has missed published changes.
-    pub fn mend(&mut self, applied: &Applied) {
+    pub fn resync(&mut self, applied: &Applied) {
         if self.gap {
             self.try_send(Input::Resync { revision: applied.revision(), term: applied.term() });
         }
     }
 
     /// Records that a database snapshot replaced the member's state. The hub must resync, because the skipped changes were never published.
-    pub fn lose(&mut self, applied: &Applied) {
+    pub fn on_state_replaced(&mut self, applied: &Applied) {
         self.auth = applied.auth().clone();
         self.gap = true;
     }
@@ -273,14 +273,14 @@ impl Streams {
     // ---- Watch hub thread ----
 
     /// Lets the hub handle up to `n` inputs, then returns flow-control credit to it and ticks its clock.
-    pub fn pump(&mut self, n: usize, now_ms: u64, permit: Permit<'_>) {
+    pub fn pump(&mut self, n: usize, now_ms: u64, authorize: Authorizer<'_>) {
         let mut effects = Vec::new();
         for (stream, _) in self.access.review(&self.auth, &mut self.hub, &mut effects) {
             if let Some(at) = self.clients.iter().position(|client| client.stream == stream) {
                 self.disconnect(at, now_ms);
             }
         }
-        self.carry_out(&mut effects, now_ms, permit);
+        self.apply_effects(&mut effects, now_ms, authorize);
         for client in &mut self.clients {
             while self.inbox.len() < self.capacity
                 && let Some(input) = client.requests.pop_front()
@@ -290,9 +290,9 @@ impl Streams {
         }
         for _ in 0..n {
             let Some(mut input) = self.inbox.pop_front() else { break };
-            self.permit(&mut input, permit);
+            self.authorize_input(&mut input, authorize);
             self.hub.handle(input, &mut effects);
-            self.carry_out(&mut effects, now_ms, permit);
+            self.apply_effects(&mut effects, now_ms, authorize);
         }
         for at in 0..self.clients.len() {
             let client = &mut self.clients[at];
@@ -303,34 +303,34 @@ impl Streams {
             }
         }
         self.hub.handle(Input::Tick { now_ms }, &mut effects);
-        self.carry_out(&mut effects, now_ms, permit);
+        self.apply_effects(&mut effects, now_ms, authorize);
     }
 
     /// Authorizes a create request at the moment the hub handles it, as the production driver does.
-    fn permit(&mut self, input: &mut Input, permit: Permit<'_>) {
+    fn authorize_input(&mut self, input: &mut Input, authorize: Authorizer<'_>) {
         if let Input::Close { stream } = input {
             self.access.closed(*stream);
         }
         let Input::Request { stream, request, permitted } = input else { return };
         let Some(RequestUnion::CreateRequest(r)) = &request.request_union else { return };
         let Some(client) = self.clients.iter_mut().find(|client| client.stream == *stream) else { return };
-        let permission = permit(&client.who, r);
+        let permission = authorize(&client.principal, r);
         *permitted = permission.seen.clone();
         if permitted.is_ok() {
-            self.access.permitted(*stream, &client.who);
+            self.access.permitted(*stream, &client.principal);
         }
         client.permissions.push_back(permission);
     }
 
-    fn carry_out(&mut self, effects: &mut Vec<Effect>, now_ms: u64, permit: Permit<'_>) {
+    fn apply_effects(&mut self, effects: &mut Vec<Effect>, now_ms: u64, authorize: Authorizer<'_>) {
         for effect in std::mem::take(effects) {
             match effect {
-                Effect::Send { stream, response } => self.send(stream, vec![response], now_ms, permit),
+                Effect::Send { stream, response } => self.send(stream, vec![response], now_ms, authorize),
                 Effect::SendBurst { stream, burst } => {
-                    let places = self.clients.iter().find(|c| c.stream == stream).map_or(0, |c| c.outstanding.len());
-                    assert!(places < OUTBOX_MAX, "the hub sent events to a full outbox");
-                    self.full_outboxes += u64::from(places + 1 == OUTBOX_MAX);
-                    self.send(stream, burst.responses().collect(), now_ms, permit);
+                    let slots = self.clients.iter().find(|c| c.stream == stream).map_or(0, |c| c.outstanding.len());
+                    assert!(slots < OUTBOX_MAX, "the hub sent events to a full outbox");
+                    self.full_outboxes += u64::from(slots + 1 == OUTBOX_MAX);
+                    self.send(stream, burst.responses().collect(), now_ms, authorize);
                 }
                 Effect::ReadHistory { job } => {
                     assert!(self.job.is_none(), "the hub must request only one history read at a time");
@@ -341,17 +341,17 @@ impl Streams {
         }
     }
 
-    fn send(&mut self, stream: StreamId, responses: Vec<pb::WatchResponse>, now_ms: u64, permit: Permit<'_>) {
+    fn send(&mut self, stream: StreamId, responses: Vec<pb::WatchResponse>, now_ms: u64, authorize: Authorizer<'_>) {
         let Some(at) = self.clients.iter().position(|c| c.stream == stream) else { return };
         let client = &mut self.clients[at];
-        let who = client.who.long_lived();
+        let principal = client.principal.long_lived();
         for kv in responses.iter().flat_map(|response| &response.events).filter_map(|event| event.kv.as_ref()) {
             let key = pb::WatchCreateRequest { key: kv.key.clone(), ..Default::default() };
-            if let Err(e) = permit(&who, &key).expected {
+            if let Err(e) = authorize(&principal, &key).expected {
                 self.leak = Some(format!("watch stream {}: {kv:?} was sent after a revocation ({e})", stream.0));
             }
         }
-        if client.responses.len() >= CHANNEL {
+        if client.responses.len() >= CHANNEL_CAPACITY {
             return self.disconnect(at, now_ms);
         }
         client.outstanding.push_back(responses.len());
@@ -377,27 +377,27 @@ impl Streams {
     // ---- clients ----------------------------------------------------------------------------------------------
 
     /// Makes a random client create a watch, cancel one, request progress, or reconnect.
-    pub fn act(&mut self, draw: &mut Draw<'_>, now_ms: u64) {
+    pub fn act(&mut self, generator: &mut Generator<'_>, now_ms: u64) {
         if self.clients.is_empty() {
             return;
         }
-        let at = draw.rng.below(self.clients.len() as u64) as usize;
+        let at = generator.rng.below(self.clients.len() as u64) as usize;
         let client = &self.clients[at];
-        match draw.rng.below(20) {
+        match generator.rng.below(20) {
             0..=9 if client.watchers.len() + client.creating.len() < WATCHERS_MAX => {
-                let spec = draw_spec(draw);
+                let spec = random_spec(generator);
                 self.create(at, spec);
             }
             0..=12 => self.request(at, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
             13..=18 => {
                 let ids: Vec<i64> = client.watchers.keys().chain(&client.ended).copied().chain([99]).collect();
-                let watch_id = ids[draw.rng.below(ids.len() as u64) as usize];
+                let watch_id = ids[generator.rng.below(ids.len() as u64) as usize];
                 self.clients[at].canceling.push(watch_id);
                 self.request(at, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
             }
             _ => {
-                if draw.auth {
-                    self.clients[at].who = draw.who();
+                if generator.auth {
+                    self.clients[at].principal = generator.principal();
                 }
                 self.disconnect(at, now_ms);
             }
@@ -420,18 +420,18 @@ impl Streams {
         }
         for response in std::mem::take(&mut self.clients[at].responses).into_iter().flatten() {
             let stream = self.clients[at].stream;
-            self.take(at, response, model).map_err(|e| format!("watch stream {}: {e}", stream.0))?;
+            self.handle_response(at, response, model).map_err(|e| format!("watch stream {}: {e}", stream.0))?;
         }
         Ok(())
     }
 
-    fn take(&mut self, at: usize, response: pb::WatchResponse, model: &Model) -> Result<(), String> {
+    fn handle_response(&mut self, at: usize, response: pb::WatchResponse, model: &Model) -> Result<(), String> {
         let client = &mut self.clients[at];
         let id = response.watch_id;
         if response.created {
             self.forbidden += u64::from(client.is_forbidden());
             if let Some(spec) = client.creating.front().filter(|_| !response.canceled) {
-                self.wishes.iter_mut().zip(WISHES).for_each(|(n, (_, asks))| *n += u64::from(asks(&spec.request)));
+                self.option_counts.iter_mut().zip(WATCH_OPTIONS).for_each(|(n, (_, uses_option))| *n += u64::from(uses_option(&spec.request)));
             }
             return client.created(response, model);
         }
@@ -439,7 +439,7 @@ impl Streams {
             return self.canceled(at, &response, model);
         }
         self.delivered += response.events.len() as u64;
-        self.bookmarks += u64::from(response.events.is_empty());
+        self.progress_notifications += u64::from(response.events.is_empty());
         self.fragments += u64::from(response.fragment);
         let revision = response.header.as_ref().map_or(0, |h| h.revision);
         match client.watchers.get_mut(&id) {
@@ -468,9 +468,9 @@ impl Streams {
             return Ok(());
         }
         if response.compact_revision == 0 {
-            let asked = client.canceling.iter().position(|asked| *asked == id);
-            let asked = asked.ok_or(format!("unrequested cancellation: {response:?}"))?;
-            client.canceling.remove(asked);
+            let pending = client.canceling.iter().position(|pending| *pending == id);
+            let pending = pending.ok_or(format!("unrequested cancellation: {response:?}"))?;
+            client.canceling.remove(pending);
             // The server may already have canceled this watcher.
             return match client.watchers.remove(&id).is_some() || client.ended.remove(&id) {
                 true => Ok(()),
@@ -481,7 +481,7 @@ impl Streams {
         watcher.compacted(response, model)?;
         client.ended.insert(id);
         // Do not count watchers whose start revision was already compacted when they were created.
-        self.compacted += u64::from(response.compact_revision > watcher.compacted_then);
+        self.compacted += u64::from(response.compact_revision > watcher.compacted_at_creation);
         let request =
             pb::WatchCreateRequest { start_revision: response.compact_revision, watch_id: 0, ..watcher.spec.request };
         self.create(at, Spec { request });
@@ -489,14 +489,14 @@ impl Streams {
     }
 
     /// Runs the hub and lets all clients read until no responses remain. Returns true if no work or progress notification is outstanding.
-    pub fn drain(&mut self, model: &Model, now_ms: u64, permit: Permit<'_>) -> Result<bool, String> {
+    pub fn drain(&mut self, model: &Model, now_ms: u64, authorize: Authorizer<'_>) -> Result<bool, String> {
         self.withheld = 0;
         for at in 0..self.clients.len() {
-            self.ask_progress(at, model);
+            self.request_progress(at, model);
         }
         // Loop because the hub receives credit only in the next `pump`, and may then send more (found by seed 13079).
         loop {
-            self.pump(usize::MAX, now_ms, permit);
+            self.pump(usize::MAX, now_ms, authorize);
             for at in 0..self.clients.len() {
                 self.read_all(at, model)?;
             }
@@ -504,26 +504,26 @@ impl Streams {
                 break;
             }
         }
-        let told = self.idle_are_told(model, now_ms)?;
+        let notified = self.idle_watchers_notified(model, now_ms)?;
         let quiet = |c: &Client| {
-            let told = c.progress != Some(false) || !c.may_be_told_progress(model);
-            c.requests.is_empty() && c.responses.is_empty() && c.creating.is_empty() && told
+            let notified = c.progress != Some(false) || !c.expects_progress(model);
+            c.requests.is_empty() && c.responses.is_empty() && c.creating.is_empty() && notified
         };
-        Ok(told && self.inbox.is_empty() && self.job.is_none() && !self.gap && self.clients.iter().all(quiet))
+        Ok(notified && self.inbox.is_empty() && self.job.is_none() && !self.gap && self.clients.iter().all(quiet))
     }
 
     /// Sends a progress request unless the client already got a response. It may need repeating, because the hub responds only when all of the stream's watchers have started and are synced.
-    fn ask_progress(&mut self, at: usize, model: &Model) {
+    fn request_progress(&mut self, at: usize, model: &Model) {
         let client = &mut self.clients[at];
-        if client.progress != Some(true) && client.may_be_told_progress(model) {
+        if client.progress != Some(true) && client.expects_progress(model) {
             client.progress = Some(false);
             self.request(at, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         }
     }
 
     /// Returns whether every idle watcher with `progress_notify` has received a periodic notification. Allows two intervals, because events may have suppressed the first notification.
-    fn idle_are_told(&mut self, model: &Model, now_ms: u64) -> Result<bool, String> {
-        let within_ms = 2 * (self.progress_interval_ms + JITTER_MS + LOOK_MS);
+    fn idle_watchers_notified(&mut self, model: &Model, now_ms: u64) -> Result<bool, String> {
+        let within_ms = 2 * (self.progress_interval_ms + JITTER_MS + MAX_TICK_INTERVAL_MS);
         let mut all = true;
         for client in &mut self.clients {
             for (id, watcher) in &mut client.watchers {
@@ -534,10 +534,10 @@ impl Streams {
         Ok(all)
     }
 
-    pub fn check_nothing_owed(&self, model: &Model) -> Result<(), String> {
+    pub fn check_all_delivered(&self, model: &Model) -> Result<(), String> {
         for client in &self.clients {
             for (id, watcher) in &client.watchers {
-                if let Some(revision) = watcher.owed(model, model.revision) {
+                if let Some(revision) = watcher.first_undelivered(model, model.revision) {
                     let stream = client.stream.0;
                     return Err(format!("watcher {id} of stream {stream} never received revision {revision}"));
                 }
@@ -554,8 +554,8 @@ impl Client {
     }
 
     /// Returns whether a progress request can get a response: the client has watchers, and none starts at a future revision.
-    fn may_be_told_progress(&self, model: &Model) -> bool {
-        !self.watchers.is_empty() && self.watchers.values().all(|watcher| watcher.has_begun(model))
+    fn expects_progress(&self, model: &Model) -> bool {
+        !self.watchers.is_empty() && self.watchers.values().all(|watcher| watcher.has_started(model))
     }
 
     /// Returns whether the model denies permission for the oldest pending create request.
@@ -566,7 +566,7 @@ impl Client {
     fn created(&mut self, response: pb::WatchResponse, model: &Model) -> Result<(), String> {
         let Some(spec) = self.creating.pop_front() else { return Err(format!("unrequested create response: {response:?}")) };
         let Some(permission) = self.permissions.pop_front() else { return Err(format!("{response:?} arrived before the request was authorized")) };
-        let name = ops::name(&self.who).to_owned();
+        let name = ops::user_name(&self.principal).to_owned();
         let refused = permission.expected.is_err()
             || spec.is_refused(|id| self.watchers.contains_key(&id) || self.ended.contains(&id));
         match response.canceled {
@@ -584,32 +584,32 @@ impl Client {
     }
 }
 
-fn draw_spec(draw: &mut Draw<'_>) -> Spec {
+fn random_spec(generator: &mut Generator<'_>) -> Spec {
     use pb::watch_create_request::FilterType;
-    let (key, range_end) = draw.span();
+    let (key, range_end) = generator.span();
     let mut request = pb::WatchCreateRequest {
         key,
         range_end,
-        prev_kv: draw.rng.one_in(3),
-        progress_notify: draw.rng.one_in(2),
-        fragment: draw.rng.one_in(4),
-        watch_id: if draw.rng.one_in(6) { 1 + draw.rng.below(5) as i64 } else { 0 },
+        prev_kv: generator.rng.one_in(3),
+        progress_notify: generator.rng.one_in(2),
+        fragment: generator.rng.one_in(4),
+        watch_id: if generator.rng.one_in(6) { 1 + generator.rng.below(5) as i64 } else { 0 },
         ..pb::WatchCreateRequest::default()
     };
-    if draw.rng.one_in(2) {
+    if generator.rng.one_in(2) {
         (request.key, request.range_end) = (Bytes::new(), Bytes::from_static(&[0]));
     }
-    request.filters = match draw.rng.below(8) {
+    request.filters = match generator.rng.below(8) {
         0 => vec![FilterType::Noput as i32],
         1 => vec![FilterType::Nodelete as i32],
         _ => Vec::new(),
     };
-    let now = draw.model.revision;
-    request.start_revision = match draw.rng.below(10) {
+    let now = generator.model.revision;
+    request.start_revision = match generator.rng.below(10) {
         0..=3 => 0,
-        4..=7 => (now - draw.rng.below(60) as i64).max(1),
-        8 => now + 1 + draw.rng.below(6) as i64,
-        _ => (draw.model.compacted - draw.rng.below(3) as i64).max(-1),
+        4..=7 => (now - generator.rng.below(60) as i64).max(1),
+        8 => now + 1 + generator.rng.below(6) as i64,
+        _ => (generator.model.compacted - generator.rng.below(3) as i64).max(-1),
     };
     Spec { request }
 }

@@ -10,7 +10,7 @@ const MODES: [Crash; 3] = [Crash::Lose, Crash::Random, Crash::Keep];
 pub struct Report {
     /// Number of disk operations in the run without an injected crash.
     pub operations: u64,
-    pub lives: u64,
+    pub runs: u64,
 }
 
 /// Runs the seed once to count its disk operations, then reruns it with a crash at every `stride`-th operation in each crash mode.
@@ -19,18 +19,18 @@ pub struct Report {
 /// Describes the failed check and the crash point.
 pub fn run(seed: u64, steps: u64, stride: u64) -> Result<Report, String> {
     let operations = run_with_crash(seed, steps, None, Crash::Keep, false)?.operations;
-    let mut report = Report { operations, lives: 0 };
+    let mut report = Report { operations, runs: 0 };
     let mut uncrashed = 0;
     for at in (0..operations).step_by(stride.max(1) as usize) {
         for mode in MODES {
-            let life = run_with_crash(seed, steps, Some(at), mode, false)
+            let run_report = run_with_crash(seed, steps, Some(at), mode, false)
                 .map_err(|e| format!("crash at disk operation {at} of {operations}, {mode:?}: {e}"))?;
             // Expect two crashes: the injected one and the one that ends every run. They coincide at one operation per mode.
-            uncrashed += usize::from(life.crashes < 2);
+            uncrashed += usize::from(run_report.crashes < 2);
             if uncrashed > MODES.len() {
                 return Err(format!("no crash at disk operation {at} of {operations}, {mode:?}"));
             }
-            report.lives += 1;
+            report.runs += 1;
         }
     }
     Ok(report)
@@ -39,8 +39,8 @@ pub fn run(seed: u64, steps: u64, stride: u64) -> Result<Report, String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_crash_at_any_disk_operation_loses_nothing_acknowledged() {
+    fn acknowledged_writes_survive_crash_at_any_disk_operation() {
         let report = super::run(1, 30, 3).unwrap();
-        assert!(report.lives > 100, "{report:?}");
+        assert!(report.runs > 100, "{report:?}");
     }
 }

@@ -6,7 +6,7 @@
 //! - Progress notifications never run ahead of delivered events, and periodic ones eventually arrive.
 
 use crate::cluster::permissions;
-use crate::model::{Auth, Happening, Model, covers};
+use crate::model::{Auth, KeyEvent, Model, covers};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb;
 use bytes::Bytes;
@@ -28,7 +28,7 @@ enum Idle {
         revision: i64,
         until_ms: u64,
     },
-    Told,
+    Notified,
 }
 
 /// Client-side state of an established watcher.
@@ -38,11 +38,11 @@ pub struct Watcher {
     /// The first revision whose events have not been received yet.
     pub cursor: i64,
     /// The compact revision when the watcher was created.
-    pub compacted_then: i64,
+    pub compacted_at_creation: i64,
     /// Events received so far from a fragmented response.
     parts: Vec<mvccpb::Event>,
     /// The user name and the auth state at watch creation, which is when etcd checks permissions.
-    rights: (String, Rc<Auth>),
+    credentials: (String, Rc<Auth>),
     idle: Idle,
 }
 
@@ -68,22 +68,22 @@ impl Watcher {
         spec: Spec,
         response: &pb::WatchResponse,
         model: &Model,
-        rights: (String, Rc<Auth>),
+        credentials: (String, Rc<Auth>),
     ) -> Result<Watcher, String> {
         let revision = response.header.as_ref().map_or(0, |h| h.revision);
         if revision > model.revision || !response.events.is_empty() {
             return Err(format!("a watcher was created by {response:?}, the model is at {}", model.revision));
         }
         let start = spec.request.start_revision;
-        let (cursor, compacted_then) = (if start == 0 { revision + 1 } else { start }, model.compacted);
-        Ok(Watcher { cursor, spec, compacted_then, parts: Vec::new(), rights, idle: Idle::Unknown })
+        let (cursor, compacted_at_creation) = (if start == 0 { revision + 1 } else { start }, model.compacted);
+        Ok(Watcher { cursor, spec, compacted_at_creation, parts: Vec::new(), credentials, idle: Idle::Unknown })
     }
 
     /// Returns the first revision up to `revision` with an event that the watcher has yet to receive.
-    pub fn owed(&self, model: &Model, revision: i64) -> Option<i64> {
+    pub fn first_undelivered(&self, model: &Model, revision: i64) -> Option<i64> {
         let mut revisions = self.cursor.max(2)..=revision.min(model.revision);
         revisions.find(|r| {
-            model.happenings(*r).iter().any(|h| self.spec.wants(h.delete, &h.kv.key) && !model.may_be_gone(h))
+            model.events(*r).iter().any(|h| self.spec.wants(h.delete, &h.kv.key) && !model.may_be_compacted(h))
         })
     }
 
@@ -99,16 +99,16 @@ impl Watcher {
         if last < self.cursor || header < last || header > model.revision {
             return Err(format!("got events up to revision {last} with header revision {header}; next expected is {}", self.cursor));
         }
-        let happened = (self.cursor..=last).flat_map(|revision| model.happenings(revision));
+        let history = (self.cursor..=last).flat_map(|revision| model.events(revision));
         // Match in reverse, because compaction never removes the later of two identical events.
-        let mut expected = happened.filter(|h| self.spec.wants(h.delete, &h.kv.key)).rev();
+        let mut expected = history.filter(|h| self.spec.wants(h.delete, &h.kv.key)).rev();
         for event in events.iter().rev() {
-            let is_it = |h: &&Happening| event.kv.as_ref() == Some(&h.kv) || !model.may_be_gone(h);
-            let Some(h) = expected.find(is_it) else { return Err(format!("unexpected or out-of-order event {event:?}")) };
-            permissions::shown_key(&self.rights.1, &self.rights.0, &h.kv.key)?;
+            let is_match = |h: &&KeyEvent| event.kv.as_ref() == Some(&h.kv) || !model.may_be_compacted(h);
+            let Some(h) = expected.find(is_match) else { return Err(format!("unexpected or out-of-order event {event:?}")) };
+            permissions::check_key(&self.credentials.1, &self.credentials.0, &h.kv.key)?;
             self.check_event(event, h.delete, &h.kv, h.prev.as_ref(), model)?;
         }
-        match expected.find(|h| !model.may_be_gone(h)) {
+        match expected.find(|h| !model.may_be_compacted(h)) {
             None => self.cursor = last + 1,
             Some(missing) => return Err(format!("{missing:?} is missing in a response up to revision {last}")),
         }
@@ -139,22 +139,22 @@ impl Watcher {
         if revision > model.revision {
             return Err(format!("progress notification for revision {revision}, but the model is at {}", model.revision));
         }
-        if let Some(owed) = self.owed(model, revision) {
-            return Err(format!("progress notification for revision {revision} preceded the events of {owed}"));
+        if let Some(undelivered) = self.first_undelivered(model, revision) {
+            return Err(format!("progress notification for revision {revision} preceded the events of {undelivered}"));
         }
         self.cursor = self.cursor.max(revision + 1);
         Ok(())
     }
 
     /// Returns whether the start revision has been reached. Until then, the watcher gets no progress notifications.
-    pub fn has_begun(&self, model: &Model) -> bool {
+    pub fn has_started(&self, model: &Model) -> bool {
         self.spec.request.start_revision <= model.revision
     }
 
     /// Records that a periodic progress notification arrived.
     pub fn notified(&mut self) {
         if let Idle::Since { .. } = self.idle {
-            self.idle = Idle::Told;
+            self.idle = Idle::Notified;
         }
     }
 
@@ -163,11 +163,11 @@ impl Watcher {
     /// # Errors
     /// Fails if it has been idle for more than `within_ms` without one.
     pub fn awaits_progress(&mut self, model: &Model, now_ms: u64, within_ms: u64) -> Result<bool, String> {
-        if !self.spec.request.progress_notify || !self.has_begun(model) {
+        if !self.spec.request.progress_notify || !self.has_started(model) {
             return Ok(false);
         }
         match self.idle {
-            Idle::Told => Ok(false),
+            Idle::Notified => Ok(false),
             Idle::Since { revision, until_ms } if revision == model.revision => match now_ms <= until_ms {
                 true => Ok(true),
                 false => Err(format!("no progress notification in {within_ms} ms, idle since revision {revision}")),
@@ -199,7 +199,7 @@ mod tests {
     use pb::request_op::Request;
 
     #[test]
-    fn of_two_deletions_in_a_compacted_revision_only_the_last_is_owed() {
+    fn only_last_deletion_in_compacted_revision_is_required() {
         let put = |key: &'static str| pb::PutRequest { key: key.into(), ..Default::default() };
         let all = pb::DeleteRangeRequest { key: "a".into(), range_end: "\0".into(), ..Default::default() };
         let ops =
@@ -214,7 +214,7 @@ mod tests {
         ] {
             model.apply(&op).unwrap();
         }
-        let is_right = |end: &'static str, deleted: &[&'static str]| {
+        let accepts = |end: &'static str, deleted: &[&'static str]| {
             let request = pb::WatchCreateRequest {
                 key: "a".into(),
                 range_end: end.into(),
@@ -231,7 +231,7 @@ mod tests {
             }));
             watcher.deliver(response, &model).is_ok()
         };
-        assert!(is_right("z", &["b", "a"]) && is_right("z", &["a", "b", "a"]) && is_right("", &["a"]));
-        assert!(!is_right("z", &["a", "b"]) && !is_right("z", &["a"]) && !is_right("", &["a", "a", "a"]));
+        assert!(accepts("z", &["b", "a"]) && accepts("z", &["a", "b", "a"]) && accepts("", &["a"]));
+        assert!(!accepts("z", &["a", "b"]) && !accepts("z", &["a"]) && !accepts("", &["a", "a", "a"]));
     }
 }

@@ -15,45 +15,45 @@ fn has_test(root: &Path, file: &str, name: &str) -> bool {
 }
 
 /// Checks that the scenario, mutant or test functions named in `reference` exist. Other text is ignored.
-fn check(root: &Path, place: &str) {
-    if let Some(mutant) = place.trim().strip_prefix("mutant ") {
+fn check_reference(root: &Path, reference: &str) {
+    if let Some(mutant) = reference.trim().strip_prefix("mutant ") {
         let name = quoted(mutant).next().expect("a mutant has a name");
         let list = std::fs::read_to_string(root.join("crates/failpoint/src/mutant.rs")).expect("mutant.rs is readable");
         assert!(list.contains(&format!("\"{name}\"")), "there is no mutant {name}");
-    } else if let Some(scenario) = place.trim().strip_prefix("scenario ") {
+    } else if let Some(scenario) = reference.trim().strip_prefix("scenario ") {
         let name = quoted(scenario).next().expect("a scenario has a name");
         assert!(sim::cluster::SCENARIOS.iter().any(|s| s.name == name), "there is no scenario {name}");
-    } else if let Some((tests, file)) = place.split_once(" in `") {
+    } else if let Some((tests, file)) = reference.split_once(" in `") {
         let file = file.trim_end().trim_end_matches('`');
         quoted(tests).for_each(|name| assert!(has_test(root, file, name), "{file} has no test {name}"));
     }
 }
 
 /// Checks the references in the last column of a table row.
-fn check_places(root: &Path, row: &str) {
-    let places = row.trim_end_matches('|').rsplit('|').next().expect("a row has columns");
-    places.split(';').for_each(|place| check(root, place));
+fn check_row(root: &Path, row: &str) {
+    let references = row.trim_end_matches('|').rsplit('|').next().expect("a row has columns");
+    references.split(';').for_each(|reference| check_reference(root, reference));
 }
 
 #[test]
-fn each_fault_that_seeds_found_is_kept_away() {
+fn bugs_found_by_seeds_list_existing_regression_tests() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let text = std::fs::read_to_string(root.join("docs/TESTING.md")).unwrap();
     let (_, after) = text.split_once("### What seeds found").expect("docs/TESTING.md has this heading");
     let section = after.split_once("\n### ").expect("another section follows").0;
     let rows: Vec<&str> = section.lines().filter(|line| line.starts_with("| ") && line.contains('`')).collect();
     assert!(rows.len() > 9, "{rows:?}");
-    rows.into_iter().for_each(|row| check_places(&root, row));
+    rows.into_iter().for_each(|row| check_row(&root, row));
 }
 
 #[test]
-fn each_known_bug_has_its_place() {
+fn known_bugs_and_scenarios_are_documented() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let text = std::fs::read_to_string(root.join("docs/TESTING.md")).unwrap();
     for n in 1..=27 {
         let start = format!("| T{n} |");
         let row = text.lines().find(|line| line.starts_with(&start)).unwrap_or_else(|| panic!("T{n} has no row"));
-        check_places(&root, row);
+        check_row(&root, row);
     }
     for scenario in sim::cluster::SCENARIOS {
         assert!(text.contains(&format!("`{}`", scenario.name)), "{} has no row", scenario.name);
@@ -61,7 +61,7 @@ fn each_known_bug_has_its_place() {
 }
 
 #[test]
-fn each_mutant_is_told_of_with_a_seed_that_notices_it() {
+fn mutants_are_documented_with_a_detecting_seed() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let read = |file| std::fs::read_to_string(root.join(file)).unwrap();
     let (text, list) = (read("docs/TESTING.md"), read("crates/failpoint/src/mutant.rs"));

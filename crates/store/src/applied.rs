@@ -1,15 +1,15 @@
 //! The immutable state that the apply thread publishes, and the read operations on it. Any thread can hold and read it indefinitely.
 
-use crate::backend::{AtOnce, Backend, NotAtOnce, Patience, Records, Unhurried};
-use crate::encoded::{Encoder, Ranged};
+use crate::backend::{InlineReader, Backend, InlineError, CancelCheck, RecordReader, ThrottledReader};
+use crate::encoded::{Encoder, RangeOutput};
 use crate::index::{Item, KeyIndex, Rev, Span};
 use crate::members::{Downgrade, Member};
-use crate::tree::{Strings, Tree, Weigh};
-use crate::{Error, Event, History, Prev, Visit};
+use crate::tree::{Strings, Tree, Weighted};
+use crate::{Error, Event, History, Prev, EventVisitor};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use api::raft::ConfState;
-use bolt::Pace;
+use bolt::YieldHook;
 use bytes::Bytes;
 use pb::range_request::SortTarget;
 use prost::Message as _;
@@ -27,8 +27,8 @@ pub struct Lease {
 /// Unit value for the set of keys attached to a lease.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Attached;
-impl Weigh for Attached {}
-impl Weigh for Lease {}
+impl Weighted for Attached {}
+impl Weighted for Lease {}
 
 impl Lease {
     /// Returns the granted TTL in seconds.
@@ -48,22 +48,22 @@ impl Lease {
 }
 
 /// Maximum number of keys in a range that is served inline, on the calling thread.
-const QUICK_KEYS: usize = 16;
+const INLINE_KEYS_MAX: usize = 16;
 /// Maximum number of compares, and of ranges per branch, in a txn that is served inline.
-const QUICK_OPS: usize = 4;
+const INLINE_OPS_MAX: usize = 4;
 
 /// Minimum number of keys in a large range. Its stored records are copied into the response without re-encoding, and its leaf pages are not cached.
-const LIST_KEYS: usize = 256;
+const LARGE_RANGE_KEYS: usize = 256;
 
 /// Maximum number of index keys, including deleted ones, to scan when deciding whether a range can be served inline.
-const QUICK_LOOK: usize = 64;
+const INLINE_SCAN_MAX: usize = 64;
 
 /// Converts the result of an inline read, returning `None` if the read is too expensive to finish inline.
-fn at_once<T>(result: Result<T, NotAtOnce>) -> Option<Result<T, Error>> {
+fn inline_result<T>(result: Result<T, InlineError>) -> Option<Result<T, Error>> {
     match result {
-        Ok(answer) => Some(Ok(answer)),
-        Err(NotAtOnce::Later) => None,
-        Err(NotAtOnce::Failed(e)) => Some(Err(e)),
+        Ok(response) => Some(Ok(response)),
+        Err(InlineError::WouldBlock) => None,
+        Err(InlineError::Failed(e)) => Some(Err(e)),
     }
 }
 
@@ -146,48 +146,48 @@ impl Applied {
         pb::ResponseHeader { cluster_id, member_id, revision: self.revision, raft_term: self.term }
     }
     /// Returns a snapshot of the backend. It excludes unflushed changes, so it matches this state only right after a flush.
-    pub fn image(&self) -> bolt::Image {
-        self.backend.view.image()
+    pub fn db_snapshot(&self) -> bolt::DbSnapshot {
+        self.backend.view.db_snapshot()
     }
 
     /// Executes a Range request against this state.
     pub fn range(&self, r: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        self.unhurried_range(r, &|_| true)
+        self.range_throttled(r, &|_| true)
     }
 
     /// Like `range`, but calls `cancel_check` periodically so that the read can be throttled or canceled.
-    pub fn unhurried_range(&self, r: &pb::RangeRequest, patience: Patience<'_>) -> Result<pb::RangeResponse, Error> {
-        let mut response = self.range_from(&self.unhurried(patience), r)?;
+    pub fn range_throttled(&self, r: &pb::RangeRequest, cancel_check: CancelCheck<'_>) -> Result<pb::RangeResponse, Error> {
+        let mut response = self.range_from(&self.throttled_reader(cancel_check), r)?;
         response.header = Some(self.header());
         Ok(response)
     }
 
     /// Like `range_throttled`, but returns a large response already encoded as protobuf.
-    pub fn range_for_the_wire(&self, r: &pb::RangeRequest, patience: Patience<'_>) -> Result<Ranged, Error> {
-        let (records, at) = (self.unhurried(patience), self.readable(r.revision)?);
+    pub fn range_encoded(&self, r: &pb::RangeRequest, cancel_check: CancelCheck<'_>) -> Result<RangeOutput, Error> {
+        let (records, at) = (self.throttled_reader(cancel_check), self.read_revision(r.revision)?);
         let (mut part, found) = find(&self.keys, &records, r, at);
         part.response.header = Some(self.header());
         part.count_all(&self.keys, r, at, at >= self.revision);
-        if found.len() < LIST_KEYS || r.keys_only || sorts_by_value(r) {
+        if found.len() < LARGE_RANGE_KEYS || r.keys_only || sorts_by_value(r) {
             fill(&mut part.response, &records, r, found)?;
-            return Ok(Ranged::of(part.response, &|bytes| records.pace(bytes)));
+            return Ok(RangeOutput::new(part.response, &|bytes| records.throttle(bytes)));
         }
         let mut encoder = Encoder::new(part.response, found.len());
-        let mut passing = self.backend.passing()?;
-        for (rev, place) in as_written(&records, found) {
-            let record = passing.put_record(rev)?.ok_or_else(|| not_stored(rev))?;
+        let mut reader = self.backend.scan_reader()?;
+        for (rev, position) in in_revision_order(&records, found) {
+            let record = reader.get_record(rev)?.ok_or_else(|| missing_revision(rev))?;
             // Decode the record only to validate it, so that corrupted data is not sent to the client.
             decode_kv(&record)?;
-            encoder.pair(place, record.len(), |block| block.extend_from_slice(&record));
-            if !patience(record.len()) {
+            encoder.add_pair(position, record.len(), |block| block.extend_from_slice(&record));
+            if !cancel_check(record.len()) {
                 return Err(api::Error::Canceled.into());
             }
         }
-        Ok(Ranged::Large(encoder.finish()))
+        Ok(RangeOutput::Large(encoder.finish()))
     }
 
     /// Drops this state incrementally, calling `yield_hook` between steps. A long-running reader is the last owner of all tree nodes replaced in the meantime. After a 100,000-key range at 8,000 puts per second, freeing them takes 4 ms.
-    pub fn let_go(self: Arc<Self>, pace: Pace<'_>) {
+    pub fn drop_throttled(self: Arc<Self>, yield_hook: YieldHook<'_>) {
         /// Cost reported to the yield hook for freeing one leaf, which takes a few microseconds.
         const LEAF_BYTES: usize = 4 << 10;
         let Some(Applied { keys, backend: Backend { active, frozen, view }, .. }) = Arc::into_inner(self) else {
@@ -195,23 +195,23 @@ impl Applied {
         };
         // Drop the view first, because it keeps the backend from reusing freed pages.
         drop(view);
-        let step = || pace(LEAF_BYTES);
-        keys.dismantle(&step);
-        active.revs.dismantle(&step);
-        frozen.revs.dismantle(&step);
+        let step = || yield_hook(LEAF_BYTES);
+        keys.drop_incrementally(&step);
+        active.revs.drop_incrementally(&step);
+        frozen.revs.drop_incrementally(&step);
     }
 
-    fn unhurried<'a>(&'a self, patience: Patience<'a>) -> Unhurried<'a> {
-        Unhurried { backend: &self.backend, patience }
+    fn throttled_reader<'a>(&'a self, cancel_check: CancelCheck<'a>) -> ThrottledReader<'a> {
+        ThrottledReader { backend: &self.backend, cancel_check }
     }
 
     /// Executes a Range request if it takes only microseconds: few keys, little data and no blocking disk reads. Otherwise returns `None`.
-    pub fn quick_range(&self, r: &pb::RangeRequest) -> Option<Result<pb::RangeResponse, Error>> {
+    pub fn try_range_inline(&self, r: &pb::RangeRequest) -> Option<Result<pb::RangeResponse, Error>> {
         if !self.is_small(r) {
             return None;
         }
-        let range = self.range_from(&AtOnce::new(&self.backend), r);
-        at_once(range.map(|range| pb::RangeResponse { header: Some(self.header()), ..range }))
+        let range = self.range_from(&InlineReader::new(&self.backend), r);
+        inline_result(range.map(|range| pb::RangeResponse { header: Some(self.header()), ..range }))
     }
 
     fn is_small(&self, r: &pb::RangeRequest) -> bool {
@@ -231,8 +231,8 @@ impl Applied {
         let limit = limit(r).filter(|_| plain).unwrap_or(usize::MAX);
         // Scan one live key beyond the limit, which is needed to set `more`.
         let mut wanted = limit.saturating_add(1);
-        for (looked, (_, history)) in self.keys.all(span).enumerate() {
-            if looked == QUICK_LOOK {
+        for (scanned, (_, history)) in self.keys.all(span).enumerate() {
+            if scanned == INLINE_SCAN_MAX {
                 return false;
             }
             wanted -= history.weight();
@@ -240,21 +240,21 @@ impl Applied {
                 break;
             }
         }
-        limit <= QUICK_KEYS || self.keys.count(span) <= QUICK_KEYS
+        limit <= INLINE_KEYS_MAX || self.keys.count(span) <= INLINE_KEYS_MAX
     }
 
     /// Executes a Range request without setting the response header.
-    fn range_from<R: Records>(&self, records: &R, r: &pb::RangeRequest) -> Result<pb::RangeResponse, R::Error> {
-        let at = self.readable(r.revision)?;
+    fn range_from<R: RecordReader>(&self, records: &R, r: &pb::RangeRequest) -> Result<pb::RangeResponse, R::Error> {
+        let at = self.read_revision(r.revision)?;
         range(&self.keys, records, r, at, at >= self.revision)
     }
 
     /// Resolves the requested revision, where 0 or less means the current one. Fails if it is compacted or in the future.
-    fn readable(&self, asked: i64) -> Result<i64, Error> {
-        if asked > self.revision {
+    fn read_revision(&self, requested: i64) -> Result<i64, Error> {
+        if requested > self.revision {
             return Err(api::Error::FutureRev.into());
         }
-        let at = if asked <= 0 { self.revision } else { asked };
+        let at = if requested <= 0 { self.revision } else { requested };
         if at < self.compact_revision && !failpoint::mutant!("compactedServed") {
             return Err(api::Error::Compacted.into());
         }
@@ -263,29 +263,29 @@ impl Applied {
 
     /// Executes a read-only txn against this state.
     pub fn read_txn(&self, r: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        self.unhurried_read_txn(r, &|_| true)
+        self.read_txn_throttled(r, &|_| true)
     }
 
     /// Like `read_txn`, but calls `cancel_check` periodically so that the txn can be throttled or canceled.
-    pub fn unhurried_read_txn(&self, r: &pb::TxnRequest, patience: Patience<'_>) -> Result<pb::TxnResponse, Error> {
-        self.read_txn_from(&self.unhurried(patience), r)
+    pub fn read_txn_throttled(&self, r: &pb::TxnRequest, cancel_check: CancelCheck<'_>) -> Result<pb::TxnResponse, Error> {
+        self.read_txn_from(&self.throttled_reader(cancel_check), r)
     }
 
     /// Executes a read-only txn if it takes only microseconds, like `try_range_inline`. Otherwise returns `None`.
-    pub fn quick_read_txn(&self, r: &pb::TxnRequest) -> Option<Result<pb::TxnResponse, Error>> {
+    pub fn try_read_txn_inline(&self, r: &pb::TxnRequest) -> Option<Result<pb::TxnResponse, Error>> {
         let small = |op: &pb::RequestOp| match &op.request {
             Some(pb::request_op::Request::RequestRange(range)) => self.is_small(range),
             _ => false,
         };
-        let few = [r.compare.len(), r.success.len(), r.failure.len()].iter().all(|n| *n <= QUICK_OPS);
+        let few = [r.compare.len(), r.success.len(), r.failure.len()].iter().all(|n| *n <= INLINE_OPS_MAX);
         let points = r.compare.iter().all(|c| c.range_end.is_empty());
         match few && points && r.success.iter().chain(&r.failure).all(small) {
-            true => at_once(self.read_txn_from(&AtOnce::new(&self.backend), r)),
+            true => inline_result(self.read_txn_from(&InlineReader::new(&self.backend), r)),
             false => None,
         }
     }
 
-    fn read_txn_from<R: Records>(&self, records: &R, r: &pb::TxnRequest) -> Result<pb::TxnResponse, R::Error> {
+    fn read_txn_from<R: RecordReader>(&self, records: &R, r: &pb::TxnRequest) -> Result<pb::TxnResponse, R::Error> {
         let succeeded = compare_all(&self.keys, records, &r.compare, self.revision)?;
         let ops = if succeeded { &r.success } else { &r.failure };
         for op in ops {
@@ -333,7 +333,7 @@ impl Applied {
     }
 
     /// Computes HashKV at `revision`. The result is identical to Go etcd's.
-    pub fn hash_kv(&self, revision: i64, pace: Pace<'_>) -> Result<KvHash, Error> {
+    pub fn hash_kv(&self, revision: i64, yield_hook: YieldHook<'_>) -> Result<KvHash, Error> {
         // Like Go etcd, prefer a stored compaction hash, even for revision 0. A negative revision hashes no records.
         if let Some(stored) = self.hashes.iter().find(|h| h.revision == revision) {
             return Ok(*stored);
@@ -353,7 +353,7 @@ impl Applied {
             if rev.main > at {
                 break;
             }
-            pace(value.len());
+            yield_hook(value.len());
             let keep = || -> Result<bool, Error> {
                 let history = self.keys.get(&key_of(&value)?);
                 Ok(history.and_then(|h| h.at(at)).is_some_and(|i| i.rev == rev && i.version > 0))
@@ -364,7 +364,7 @@ impl Applied {
     }
 
     /// Computes the CRC-32C of all buckets for the Hash RPC.
-    pub fn hash(&self, pace: Pace<'_>) -> Result<u32, Error> {
+    pub fn hash(&self, yield_hook: YieldHook<'_>) -> Result<u32, Error> {
         use crate::schema;
         let mut crc = 0;
         let mut add = |bytes: &[u8]| crc = crc32c::crc32c_append(crc, bytes);
@@ -375,7 +375,7 @@ impl Applied {
                 while let Some((rev, tombstone, value)) = revisions.advance()? {
                     add(&schema::revision_key(rev, tombstone));
                     add(&value);
-                    pace(value.len());
+                    yield_hook(value.len());
                 }
                 continue;
             }
@@ -400,12 +400,12 @@ fn key_of(bytes: &Bytes) -> Result<Bytes, Error> {
     Ok(decode_kv(bytes)?.key)
 }
 
-fn load<R: Records>(records: &R, item: &Item) -> Result<KeyValue, R::Error> {
+fn load<R: RecordReader>(records: &R, item: &Item) -> Result<KeyValue, R::Error> {
     load_at(records, item.rev)
 }
 
 /// Returns a closure to call for each small step, such as visiting a key, which periodically invokes the yield hook. Finding, sorting and allocating for 100,000 keys takes 15 ms, too long to block other requests on the same CPU.
-fn steps<R: Records>(records: &R) -> impl FnMut() {
+fn step_counter<R: RecordReader>(records: &R) -> impl FnMut() {
     /// Number of steps between yields, and the cost in bytes reported for them. They take about 10 µs.
     const STEPS: u32 = 256;
     const BYTES: usize = 8 << 10;
@@ -413,7 +413,7 @@ fn steps<R: Records>(records: &R) -> impl FnMut() {
     move || {
         steps = (steps + 1) % STEPS;
         if steps == 0 {
-            records.pace(BYTES);
+            records.throttle(BYTES);
         }
     }
 }
@@ -422,8 +422,8 @@ fn steps<R: Records>(records: &R) -> impl FnMut() {
 type Found<'a> = Vec<(&'a [u8], Item)>;
 
 /// Returns each key's revision and position in the response, sorted by revision. The backend is ordered by revision, so each page is then read once. Reading in key order could load a page per key.
-fn as_written<R: Records>(records: &R, found: Found<'_>) -> Vec<(Rev, usize)> {
-    let mut step = steps(records);
+fn in_revision_order<R: RecordReader>(records: &R, found: Found<'_>) -> Vec<(Rev, usize)> {
+    let mut step = step_counter(records);
     let mut order: Vec<_> = found.iter().map(|(_, item)| item.rev).zip(0..).inspect(|_| step()).collect();
     drop(found);
     order.sort_unstable_by(|a, b| {
@@ -433,20 +433,20 @@ fn as_written<R: Records>(records: &R, found: Found<'_>) -> Vec<(Rev, usize)> {
     order
 }
 
-fn load_all<R: Records>(records: &R, found: Found<'_>) -> Result<Vec<KeyValue>, R::Error> {
-    let mut step = steps(records);
+fn load_all<R: RecordReader>(records: &R, found: Found<'_>) -> Result<Vec<KeyValue>, R::Error> {
+    let mut step = step_counter(records);
     let mut kvs: Vec<KeyValue> = found.iter().map(|_| KeyValue::default()).inspect(|_| step()).collect();
-    for (rev, place) in as_written(records, found) {
-        kvs[place] = load_at(records, rev)?;
+    for (rev, position) in in_revision_order(records, found) {
+        kvs[position] = load_at(records, rev)?;
     }
     Ok(kvs)
 }
 
-pub(crate) fn load_at<R: Records>(records: &R, rev: Rev) -> Result<KeyValue, R::Error> {
-    Ok(decode_kv(&records.put_record(rev)?.ok_or_else(|| not_stored(rev))?)?)
+pub(crate) fn load_at<R: RecordReader>(records: &R, rev: Rev) -> Result<KeyValue, R::Error> {
+    Ok(decode_kv(&records.get_record(rev)?.ok_or_else(|| missing_revision(rev))?)?)
 }
 
-fn not_stored(rev: Rev) -> Error {
+fn missing_revision(rev: Rev) -> Error {
     Error::Fatal(format!("revision {}_{} is in the index but not in the store", rev.main, rev.sub))
 }
 
@@ -488,14 +488,14 @@ impl KvHasher {
 }
 
 /// Executes a range at revision `at`, including the total count. `newest` must be true only if `at` is the current revision.
-pub(crate) fn range<R: Records>(
+pub(crate) fn range<R: RecordReader>(
     keys: &KeyIndex,
     records: &R,
     r: &pb::RangeRequest,
     at: i64,
     newest: bool,
 ) -> Result<pb::RangeResponse, R::Error> {
-    let mut part = part(keys, records, r, at)?;
+    let mut part = partial_range(keys, records, r, at)?;
     part.count_all(keys, r, at, newest);
     Ok(part.response)
 }
@@ -514,13 +514,13 @@ fn limit(r: &pb::RangeRequest) -> Option<usize> {
 }
 
 /// A range response whose `count` may be incomplete.
-struct Part {
+struct PartialRange {
     response: pb::RangeResponse,
     /// Whether `count` covers the whole range. Otherwise it covers only the keys visited.
     counted: bool,
 }
 
-impl Part {
+impl PartialRange {
     /// Sets `count` to the number of keys in the range, ignoring the limit. At a past revision, this visits every key.
     fn count_all(&mut self, keys: &KeyIndex, r: &pb::RangeRequest, at: i64, newest: bool) {
         let span = Span { key: &r.key, end: &r.range_end };
@@ -531,18 +531,18 @@ impl Part {
 }
 
 /// Executes a range. The count is complete only if the scan reached the end of the range.
-fn part<R: Records>(keys: &KeyIndex, records: &R, r: &pb::RangeRequest, at: i64) -> Result<Part, R::Error> {
+fn partial_range<R: RecordReader>(keys: &KeyIndex, records: &R, r: &pb::RangeRequest, at: i64) -> Result<PartialRange, R::Error> {
     let (mut part, found) = find(keys, records, r, at);
     fill(&mut part.response, records, r, found)?;
     Ok(part)
 }
 
 /// Looks up a range in the key index. The keys are sorted and truncated to the limit, unless the request sorts by value.
-fn find<'a, R: Records>(keys: &'a KeyIndex, records: &R, r: &'a pb::RangeRequest, at: i64) -> (Part, Found<'a>) {
+fn find<'a, R: RecordReader>(keys: &'a KeyIndex, records: &R, r: &'a pb::RangeRequest, at: i64) -> (PartialRange, Found<'a>) {
     let span = Span { key: &r.key, end: &r.range_end };
     let mut response = pb::RangeResponse::default();
     if r.count_only {
-        return (Part { response, counted: false }, Vec::new());
+        return (PartialRange { response, counted: false }, Vec::new());
     }
     let limit = limit(r);
     let filters = [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
@@ -557,12 +557,12 @@ fn find<'a, R: Records>(keys: &'a KeyIndex, records: &R, r: &'a pb::RangeRequest
         inside(item.rev.main, r.min_mod_revision, r.max_mod_revision)
             && inside(item.created, r.min_create_revision, r.max_create_revision)
     };
-    let mut step = steps(records);
+    let mut step = step_counter(records);
     let mut live = keys.live(span, at).take(fetch).inspect(|_| step());
-    let mut found: Found<'_> = live.by_ref().take(LIST_KEYS).collect();
-    if found.len() == LIST_KEYS {
+    let mut found: Found<'_> = live.by_ref().take(LARGE_RANGE_KEYS).collect();
+    if found.len() == LARGE_RANGE_KEYS {
         // Reserve once, because growing the vector would copy megabytes without yielding.
-        found.reserve_exact(keys.count(span).min(fetch).saturating_sub(LIST_KEYS));
+        found.reserve_exact(keys.count(span).min(fetch).saturating_sub(LARGE_RANGE_KEYS));
         found.extend(live);
     }
     let counted = found.len() < fetch;
@@ -570,7 +570,7 @@ fn find<'a, R: Records>(keys: &'a KeyIndex, records: &R, r: &'a pb::RangeRequest
     found.retain(|(_, item)| passes(item));
     response.more = limit.is_some_and(|l| found.len() > l);
     if sorts_by_value(r) {
-        return (Part { response, counted }, found);
+        return (PartialRange { response, counted }, found);
     }
     let (target, descending) = (r.sort_target(), r.sort_order == 2);
     let number = |item: &Item| match target {
@@ -586,11 +586,11 @@ fn find<'a, R: Records>(keys: &'a KeyIndex, records: &R, r: &'a pb::RangeRequest
         (_, true) => found.sort_by_key(|(_, item)| std::cmp::Reverse(number(item))),
     }
     found.truncate(limit.unwrap_or(usize::MAX));
-    (Part { response, counted }, found)
+    (PartialRange { response, counted }, found)
 }
 
 /// Loads the key-value pairs for `found` into the response.
-fn fill<R: Records>(
+fn fill<R: RecordReader>(
     response: &mut pb::RangeResponse,
     records: &R,
     r: &pb::RangeRequest,
@@ -633,7 +633,7 @@ pub(crate) fn check_txn_range(r: &pb::RangeRequest, revision: i64, compacted: i6
 }
 
 /// Returns whether all compares of a txn succeed at revision `at`.
-pub(crate) fn compare_all<R: Records>(
+pub(crate) fn compare_all<R: RecordReader>(
     keys: &KeyIndex,
     records: &R,
     compares: &[pb::Compare],
@@ -642,12 +642,12 @@ pub(crate) fn compare_all<R: Records>(
     for c in compares {
         let span = Span { key: &c.key, end: &c.range_end };
         // Only value and lease compares need the record. The other targets are in the index, so they never block a write on a disk read.
-        let reads =
+        let needs_record =
             [pb::compare::CompareTarget::Value as i32, pb::compare::CompareTarget::Lease as i32].contains(&c.target);
         let mut any = false;
         for (_, item) in keys.live(span, at) {
             any = true;
-            let kv = if reads { load(records, &item)? } else { item.without_value() };
+            let kv = if needs_record { load(records, &item)? } else { item.without_value() };
             if !compare_one(c, &kv) {
                 return Ok(false);
             }
@@ -726,39 +726,39 @@ impl RangeStream {
     ///
     /// # Errors
     /// `Compacted` if the stream's revision has been compacted since the previous chunk, as in Go etcd.
-    pub fn next_chunk(&mut self, applied: &Applied, pace: Pace<'_>) -> Result<Option<pb::RangeResponse>, Error> {
+    pub fn next_chunk(&mut self, applied: &Applied, yield_hook: YieldHook<'_>) -> Result<Option<pb::RangeResponse>, Error> {
         if self.done {
             return Ok(None);
         }
         let never_cancel = |bytes| {
-            pace(bytes);
+            yield_hook(bytes);
             true
         };
-        self.read(applied, &applied.unhurried(&never_cancel), &self.next_request()).map(Some)
+        self.read(applied, &applied.throttled_reader(&never_cancel), &self.next_request()).map(Some)
     }
 
     /// Returns the next chunk if it can be read under the limits of `Applied::try_range_inline`. Otherwise returns `None` and leaves the cursor unchanged.
-    pub fn quick_chunk(&mut self, applied: &Applied) -> Option<Result<pb::RangeResponse, Error>> {
+    pub fn try_next_chunk_inline(&mut self, applied: &Applied) -> Option<Result<pb::RangeResponse, Error>> {
         let r = self.next_request();
         if self.done || !applied.is_small(&r) {
             return None;
         }
-        at_once(self.read(applied, &AtOnce::new(&applied.backend), &r))
+        inline_result(self.read(applied, &InlineReader::new(&applied.backend), &r))
     }
 
     fn next_request(&self) -> pb::RangeRequest {
-        let left = if self.request.limit > 0 { self.request.limit - self.sent } else { i64::MAX };
-        pb::RangeRequest { limit: self.chunk.min(left), ..self.request.clone() }
+        let remaining = if self.request.limit > 0 { self.request.limit - self.sent } else { i64::MAX };
+        pb::RangeRequest { limit: self.chunk.min(remaining), ..self.request.clone() }
     }
 
-    fn read<R: Records>(
+    fn read<R: RecordReader>(
         &mut self,
         applied: &Applied,
         records: &R,
         r: &pb::RangeRequest,
     ) -> Result<pb::RangeResponse, R::Error> {
-        let at = applied.readable(r.revision)?;
-        let mut part = part(&applied.keys, records, r, at)?;
+        let at = applied.read_revision(r.revision)?;
+        let mut part = partial_range(&applied.keys, records, r, at)?;
         self.sent += part.response.kvs.len() as i64;
         let exhausted = !part.response.more || self.sent >= self.request.limit && self.request.limit > 0;
         if exhausted {
@@ -795,7 +795,7 @@ impl History for Applied {
         self.compact_revision
     }
 
-    fn scan(&self, from: i64, to: i64, max_revisions: usize, max_bytes: usize, visit: Visit<'_>) -> Result<i64, Error> {
+    fn scan(&self, from: i64, to: i64, max_revisions: usize, max_bytes: usize, visit: EventVisitor<'_>) -> Result<i64, Error> {
         let (mut main, mut count, mut bytes) = (0, 0, 0);
         let mut revisions = self.backend.revisions(Rev { main: from, sub: 0 })?;
         while let Some((rev, tombstone, value)) = revisions.advance()? {
@@ -826,8 +826,8 @@ impl History for Applied {
         match self.keys.get(&key).and_then(|h| h.at(revision)) {
             // An unsynced watcher reads each old value only once, so keep these pages out of the cache.
             Some(item) if item.version > 0 => {
-                let record = self.backend.passing()?.put_record(item.rev)?;
-                Ok(Some(Arc::new(decode_kv(&record.ok_or_else(|| not_stored(item.rev))?)?)))
+                let record = self.backend.scan_reader()?.get_record(item.rev)?;
+                Ok(Some(Arc::new(decode_kv(&record.ok_or_else(|| missing_revision(item.rev))?)?)))
             }
             _ => Ok(None),
         }

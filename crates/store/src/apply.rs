@@ -1,8 +1,8 @@
 //! Applies committed raft entries to the store, with the semantics of Go etcd's `server/etcdserver/apply` package.
 
 use crate::applied::{Lease, check_txn_range, compare_all, load_at, range};
-use crate::auth::{Claim, Wish};
-use crate::backend::{AtOnce, NotAtOnce, Record};
+use crate::auth::{Claim, AccessType};
+use crate::backend::{InlineReader, InlineError, Record};
 use crate::counts::Kind;
 use crate::index::{Rev, Span};
 use crate::members::{ChangeContext, Downgrade, Member};
@@ -15,7 +15,7 @@ use api::pb::{etcdserverpb as pb, leasepb};
 use api::raft::{ConfChange, ConfChangeKind, Entry};
 use bytes::Bytes;
 use pb::request_op::Request as Op;
-use pb::response_op::Response as Answer;
+use pb::response_op::Response as OpResponse;
 use prost::Message as _;
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ const LEASE_TTL_MAX: i64 = 9_000_000_000;
 /// Per-entry budget for looking up previous values for watchers, in bytes including lookup overhead. It allows about 500 small values, or 1 ms. Watch sync reads any others from history on another thread.
 const PREV_BYTES: usize = 1 << 20;
 /// Cost of deleting a key whose previous value may have to be read from disk, relative to a plain delete.
-const READS_WEIGH: usize = 16;
+const PREV_KV_COST_FACTOR: usize = 16;
 
 /// The response to an applied request, with its header set.
 #[derive(Clone, Debug, PartialEq)]
@@ -90,11 +90,11 @@ pub enum Effect {
         auth_revision: u64,
     },
     /// The user was deleted or changed password, so all of the user's tokens are invalid.
-    TokensOfUserDropped {
+    UserTokensInvalidated {
         user: String,
     },
     /// Authentication was disabled, so all tokens are invalid.
-    TokensDropped,
+    AllTokensInvalidated,
     ClusterVersionChanged {
         from: Option<String>,
         to: String,
@@ -107,7 +107,7 @@ pub enum Effect {
 
 /// The result of applying a normal entry.
 #[derive(Debug)]
-pub struct Applying {
+pub struct ApplyResult {
     /// Number of keys deleted in the final step of a DeleteRange or LeaseRevoke.
     pub deleted: usize,
     /// ID of the request, used to find the waiting client. `None` for empty and already applied entries.
@@ -118,7 +118,7 @@ pub struct Applying {
 
 /// The result of applying a conf change entry.
 #[derive(Debug)]
-pub struct ApplyingConf {
+pub struct ConfChangeResult {
     pub request_id: u64,
     /// The change to pass to raft, or `None` if it was already applied. The node ID is 0 if the change was rejected.
     pub change: Option<ConfChange>,
@@ -136,31 +136,31 @@ struct Deletion {
     /// Next sub-revision of the write transaction.
     sub: i64,
     events: Vec<Event>,
-    prev_left: usize,
+    prev_budget: usize,
 }
 
 impl Deletion {
     fn new(keys: Vec<Bytes>, prev_kv: bool) -> Deletion {
         let response = pb::DeleteRangeResponse::default();
         let keys = keys.into_iter();
-        Deletion { keys, prev_kv, response, lease: None, sub: 0, events: Vec::new(), prev_left: PREV_BYTES }
+        Deletion { keys, prev_kv, response, lease: None, sub: 0, events: Vec::new(), prev_budget: PREV_BYTES }
     }
 
     /// Returns the number of keys to delete per step. Steps are smaller with `prev_kv`, because each key may need a disk read.
     fn step(&self, keys_max: usize) -> usize {
-        if self.prev_kv { keys_max.div_ceil(READS_WEIGH) } else { keys_max }
+        if self.prev_kv { keys_max.div_ceil(PREV_KV_COST_FACTOR) } else { keys_max }
     }
 }
 
 /// Result of dispatching a request: a response, or a deletion that still has to run.
-enum Doing {
+enum Dispatched {
     Done(Box<Reply>),
-    Deletes(Deletion),
+    Deletion(Deletion),
 }
 
 /// An entry whose deletion is being applied in steps and has not finished.
 #[derive(Debug)]
-pub(crate) struct Half {
+pub(crate) struct PartialApply {
     deletion: Deletion,
     index: u64,
     term: u64,
@@ -168,7 +168,7 @@ pub(crate) struct Half {
     kind: Kind,
 }
 
-impl Half {
+impl PartialApply {
     /// Returns whether no key has been deleted yet.
     pub fn is_untouched(&self) -> bool {
         self.deletion.sub == 0
@@ -176,13 +176,13 @@ impl Half {
 }
 
 /// An atomic MVCC write transaction. Its changes share one main revision and get consecutive sub-revisions.
-struct Writing<'a> {
+struct WriteTxn<'a> {
     store: &'a mut Store,
     main: i64,
     sub: i64,
     events: Vec<Event>,
     /// Remaining budget for looking up previous values for watchers, in bytes.
-    prev_left: usize,
+    prev_budget: usize,
 }
 
 impl Store {
@@ -190,8 +190,8 @@ impl Store {
     ///
     /// # Errors
     /// Returns `Fatal` if the entry is invalid or the backend fails. The member must then stop.
-    pub fn apply(&mut self, entry: &Entry) -> Result<Applying, Error> {
-        let applied = self.begin(entry, usize::MAX, |_| true)?;
+    pub fn apply(&mut self, entry: &Entry) -> Result<ApplyResult, Error> {
+        let applied = self.begin_apply(entry, usize::MAX, |_| true)?;
         Ok(applied.expect("a deletion without a key limit finishes in one step"))
     }
 
@@ -201,42 +201,42 @@ impl Store {
     ///
     /// # Errors
     /// Same as [`Store::apply`].
-    pub fn begin(
+    pub fn begin_apply(
         &mut self,
         entry: &Entry,
         keys_max: usize,
         is_awaited: impl FnOnce(u64) -> bool,
-    ) -> Result<Option<Applying>, Error> {
-        assert!(self.half.is_none(), "the previous entry is still partially applied");
-        let old = entry.index <= self.s.index;
+    ) -> Result<Option<ApplyResult>, Error> {
+        assert!(self.partial.is_none(), "the previous entry is still partially applied");
+        let old = entry.index <= self.state.index;
         if entry.data.is_empty() {
             self.advance(entry, old);
             let effects = vec![Effect::EmptyEntry { term: entry.term }];
-            return Ok(Some(Applying { deleted: 0, request_id: None, reply: Ok(Reply::Empty), effects }));
+            return Ok(Some(ApplyResult { deleted: 0, request_id: None, reply: Ok(Reply::Empty), effects }));
         }
         // The backend already reflects this entry, so its contents do not matter and no client waits for it.
         if old {
-            return Ok(Some(Applying { deleted: 0, request_id: None, reply: Ok(Reply::Empty), effects: Vec::new() }));
+            return Ok(Some(ApplyResult { deleted: 0, request_id: None, reply: Ok(Reply::Empty), effects: Vec::new() }));
         }
         let request = entry::request(entry).map_err(|e| e.in_log(entry))?;
         let id = request.header.as_ref().map_or(request.id, |h| if request.id != 0 { request.id } else { h.id });
         self.is_awaited = is_awaited(id);
         let mut effects = Vec::new();
-        let before = std::mem::replace(&mut self.s.term, entry.term);
+        let before = std::mem::replace(&mut self.state.term, entry.term);
         let kind = Kind::of(&request);
         let reply = match self.dispatch(request, entry.index, &mut effects) {
-            Ok(Doing::Deletes(deletion)) => {
+            Ok(Dispatched::Deletion(deletion)) => {
                 let is_long = deletion.keys.len() > deletion.step(keys_max);
                 let (index, term) = (entry.index, entry.term);
-                self.half = Some(Half { deletion, index, term, request_id: id, kind });
+                self.partial = Some(PartialApply { deletion, index, term, request_id: id, kind });
                 if is_long {
                     // Return before deleting anything, so that the caller can publish the earlier entries first.
-                    self.s.term = before;
+                    self.state.term = before;
                     return Ok(None);
                 }
-                return self.go_on(keys_max);
+                return self.resume_apply(keys_max);
             }
-            Ok(Doing::Done(reply)) => Ok(*reply),
+            Ok(Dispatched::Done(reply)) => Ok(*reply),
             Err(Error::Refused(e)) => Err(e),
             Err(fatal) => return Err(fatal),
         };
@@ -244,14 +244,14 @@ impl Store {
             let request = format!("header:<ID:{id}> {}", Kind::NAMES[kind as usize]);
             tracing::warn!(request, %error, "failed to apply request");
         }
-        self.counts.done(kind, reply.as_ref().map(drop));
+        self.counts.record_apply(kind, reply.as_ref().map(drop));
         self.advance(entry, old);
-        Ok(Some(Applying { deleted: 0, request_id: Some(id), reply, effects }))
+        Ok(Some(ApplyResult { deleted: 0, request_id: Some(id), reply, effects }))
     }
 
     /// Returns whether an entry is partially applied.
-    pub fn is_half_way(&self) -> bool {
-        self.half.is_some()
+    pub fn has_partial_apply(&self) -> bool {
+        self.partial.is_some()
     }
 
     /// Runs the next step of a partially applied entry. Returns `None` if more steps remain.
@@ -261,52 +261,52 @@ impl Store {
     ///
     /// # Panics
     /// Panics if no entry is partially applied.
-    pub fn go_on(&mut self, keys_max: usize) -> Result<Option<Applying>, Error> {
-        let mut half = self.half.take().expect("resume_apply requires a partially applied entry");
-        let before = half.deletion.keys.len();
-        self.s.term = half.term;
-        if !self.delete_some(&mut half.deletion, keys_max)? {
-            self.half = Some(half);
+    pub fn resume_apply(&mut self, keys_max: usize) -> Result<Option<ApplyResult>, Error> {
+        let mut partial = self.partial.take().expect("resume_apply requires a partially applied entry");
+        let before = partial.deletion.keys.len();
+        self.state.term = partial.term;
+        if !self.delete_batch(&mut partial.deletion, keys_max)? {
+            self.partial = Some(partial);
             return Ok(None);
         }
-        let Half { deletion, index, request_id, kind, .. } = half;
+        let PartialApply { deletion, index, request_id, kind, .. } = partial;
         let mut effects = Vec::new();
-        let reply = Ok(self.deleted(deletion, &mut effects));
-        self.counts.done(kind, reply.as_ref().map(drop));
-        self.s.index = index;
-        Ok(Some(Applying { deleted: before, request_id: Some(request_id), reply, effects }))
+        let reply = Ok(self.finish_deletion(deletion, &mut effects));
+        self.counts.record_apply(kind, reply.as_ref().map(drop));
+        self.state.index = index;
+        Ok(Some(ApplyResult { deleted: before, request_id: Some(request_id), reply, effects }))
     }
 
     fn advance(&mut self, entry: &Entry, old: bool) {
         if !old {
-            self.s.index = entry.index;
-            self.s.term = entry.term;
+            self.state.index = entry.index;
+            self.state.term = entry.term;
         }
     }
 
     /// Returns the members as of the last applied entry, in ascending ID order.
     pub fn members(&self) -> Vec<pb::Member> {
-        self.s.members()
+        self.state.members()
     }
 
     /// Returns whether the member was removed, as of the last applied entry.
     pub fn is_removed(&self, id: u64) -> bool {
-        self.s.is_removed(id)
+        self.state.is_removed(id)
     }
 
     /// Returns whether this alarm is active for any member, as of the last applied entry.
-    pub fn alarmed(&self, kind: pb::AlarmType) -> bool {
-        self.s.alarms.iter().any(|(_, k)| *k == kind as i32)
+    pub fn has_alarm(&self, kind: pb::AlarmType) -> bool {
+        self.state.alarms.iter().any(|(_, k)| *k == kind as i32)
     }
 
     /// Checks and executes a request. The checks run in Go etcd's order: admin permission, alarms, key permissions, quota.
-    fn dispatch(&mut self, r: pb::InternalRaftRequest, index: u64, effects: &mut Vec<Effect>) -> Result<Doing, Error> {
-        let claim = Claim::of(r.header.as_ref());
+    fn dispatch(&mut self, r: pb::InternalRaftRequest, index: u64, effects: &mut Vec<Effect>) -> Result<Dispatched, Error> {
+        let claim = Claim::from_header(r.header.as_ref());
         if crate::auth::needs_admin(&r) {
-            self.s.auth().check_admin(&claim)?;
+            self.state.auth().check_admin(&claim)?;
         }
-        let corrupt = self.alarmed(pb::AlarmType::Corrupt);
-        let full = self.alarmed(pb::AlarmType::Nospace);
+        let corrupt = self.has_alarm(pb::AlarmType::Corrupt);
+        let full = self.has_alarm(pb::AlarmType::Nospace);
         let data = r.put.is_some()
             || r.range.is_some()
             || r.delete_range.is_some()
@@ -322,34 +322,34 @@ impl Store {
             return Err(api::Error::NoSpace.into());
         }
         self.check_permission(&r, &claim)?;
-        let within = self.options.quota_bytes <= 0 || cost == 0 || self.size() + cost < self.options.quota_bytes;
+        let within_quota = self.options.quota_bytes <= 0 || cost == 0 || self.size() + cost < self.options.quota_bytes;
         if let Some(r) = &r.delete_range {
-            return Ok(Doing::Deletes(self.delete_range(r)));
+            return Ok(Dispatched::Deletion(self.delete_range(r)));
         }
         if let Some(r) = &r.lease_revoke {
-            return self.lease_revoke(r.id).map(Doing::Deletes);
+            return self.lease_revoke(r.id).map(Dispatched::Deletion);
         }
         let reply = self.dispatch_store(r, &claim, index, effects)?;
         // As in Go etcd, a write that exceeds the quota at apply time takes effect, but the client receives `NoSpace`.
-        if within { Ok(Doing::Done(Box::new(reply))) } else { Err(api::Error::NoSpace.into()) }
+        if within_quota { Ok(Dispatched::Done(Box::new(reply))) } else { Err(api::Error::NoSpace.into()) }
     }
 
     /// Checks permissions for KV requests and LeaseRevoke. Other requests need none at apply time or were checked earlier.
     fn check_permission(&self, r: &pb::InternalRaftRequest, claim: &Claim) -> Result<(), api::Error> {
         if let Some(r) = &r.range {
-            return self.s.check_range(claim, r);
+            return self.state.check_range(claim, r);
         }
         if let Some(r) = &r.put {
-            return self.s.check_put(claim, r);
+            return self.state.check_put(claim, r);
         }
         if let Some(r) = &r.delete_range {
-            return self.s.check_delete_range(claim, r);
+            return self.state.check_delete_range(claim, r);
         }
         if let Some(r) = &r.txn {
-            return self.s.check_txn(claim, r);
+            return self.state.check_txn(claim, r);
         }
         let revoked = r.lease_revoke.as_ref();
-        revoked.map_or(Ok(()), |r| self.s.check_lease(claim, r.id, Wish::Write))
+        revoked.map_or(Ok(()), |r| self.state.check_lease(claim, r.id, AccessType::Write))
     }
 
     fn dispatch_store(
@@ -367,7 +367,7 @@ impl Store {
         }
         if let Some(r) = r.range {
             self.counts.ranges += 1;
-            return self.s.range(&r).map(Reply::Range);
+            return self.state.range(&r).map(Reply::Range);
         }
         if let Some(r) = r.compaction {
             return self.compact(&r);
@@ -395,7 +395,7 @@ impl Store {
             let target_version = if r.enabled { r.ver } else { String::new() };
             let downgrade = Downgrade { target_version, enabled: r.enabled };
             self.set(schema::CLUSTER, schema::DOWNGRADE, Some(crate::members::go_json(&downgrade).into()));
-            self.s.downgrade = Arc::new(downgrade);
+            self.state.downgrade = Arc::new(downgrade);
             return Ok(Reply::Downgrade);
         }
         if r.downgrade_version_test.is_some() {
@@ -410,35 +410,35 @@ impl Store {
         }
     }
 
-    fn writing(&mut self) -> Writing<'_> {
-        let main = self.s.revision + 1;
-        Writing { store: self, main, sub: 0, events: Vec::new(), prev_left: PREV_BYTES }
+    fn write_txn(&mut self) -> WriteTxn<'_> {
+        let main = self.state.revision + 1;
+        WriteTxn { store: self, main, sub: 0, events: Vec::new(), prev_budget: PREV_BYTES }
     }
 
     /// Deletes the next batch of keys and returns whether the deletion is complete.
-    fn delete_some(&mut self, deletion: &mut Deletion, keys_max: usize) -> Result<bool, Error> {
+    fn delete_batch(&mut self, deletion: &mut Deletion, keys_max: usize) -> Result<bool, Error> {
         let step = deletion.step(keys_max);
-        let Deletion { keys, prev_kv, response, sub, events, prev_left, .. } = deletion;
-        let mut w = Writing { events: std::mem::take(events), sub: *sub, prev_left: *prev_left, ..self.writing() };
+        let Deletion { keys, prev_kv, response, sub, events, prev_budget, .. } = deletion;
+        let mut w = WriteTxn { events: std::mem::take(events), sub: *sub, prev_budget: *prev_budget, ..self.write_txn() };
         for key in keys.take(step) {
             response.prev_kvs.extend(w.delete(&key, *prev_kv)?);
         }
         let is_done = keys.as_slice().is_empty();
         match is_done {
             true => w.finish(),
-            false => (*sub, *prev_left, *events) = (w.sub, w.prev_left, w.events),
+            false => (*sub, *prev_budget, *events) = (w.sub, w.prev_budget, w.events),
         }
         Ok(is_done)
     }
 
     /// Builds the response once all keys are deleted. For a LeaseRevoke, also removes the lease.
-    fn deleted(&mut self, deletion: Deletion, effects: &mut Vec<Effect>) -> Reply {
-        let header = Some(self.s.header());
+    fn finish_deletion(&mut self, deletion: Deletion, effects: &mut Vec<Effect>) -> Reply {
+        let header = Some(self.state.header());
         let Some(id) = deletion.lease else {
             self.counts.deletes += 1;
             return Reply::DeleteRange(pb::DeleteRangeResponse { header, ..deletion.response });
         };
-        self.s.leases.remove(&id);
+        self.state.leases.remove(&id);
         self.set(schema::LEASE, &id.to_be_bytes(), None);
         self.counts.leases_revoked += 1;
         effects.push(Effect::LeaseRevoked { id });
@@ -447,18 +447,18 @@ impl Store {
 
     fn put(&mut self, r: &pb::PutRequest) -> Result<pb::PutResponse, Error> {
         self.check_put(r)?;
-        let mut w = self.writing();
+        let mut w = self.write_txn();
         let mut response = w.put(r)?;
         w.finish();
-        response.header = Some(self.s.header());
+        response.header = Some(self.state.header());
         Ok(response)
     }
 
     fn check_put(&self, r: &pb::PutRequest) -> Result<(), Error> {
-        if r.lease != 0 && self.s.leases.get(&r.lease).is_none() {
+        if r.lease != 0 && self.state.leases.get(&r.lease).is_none() {
             return Err(api::Error::LeaseNotFound.into());
         }
-        let missing = || self.s.keys.get(&r.key).is_none_or(|h| h.last.version == 0);
+        let missing = || self.state.keys.get(&r.key).is_none_or(|h| h.last.version == 0);
         match (r.ignore_value || r.ignore_lease) && missing() {
             true => Err(api::Error::KeyNotFound.into()),
             false => Ok(()),
@@ -466,52 +466,52 @@ impl Store {
     }
 
     fn delete_range(&self, r: &pb::DeleteRangeRequest) -> Deletion {
-        let keys = self.live_keys(r, self.s.revision);
+        let keys = self.live_keys(r, self.state.revision);
         let response = pb::DeleteRangeResponse { deleted: keys.len() as i64, ..Default::default() };
         Deletion { response, ..Deletion::new(keys, r.prev_kv && self.is_awaited) }
     }
 
     fn live_keys(&self, r: &pb::DeleteRangeRequest, at: i64) -> Vec<Bytes> {
         let span = Span { key: &r.key, end: &r.range_end };
-        self.s.keys.live(span, at).map(|(key, _)| Bytes::copy_from_slice(key)).collect()
+        self.state.keys.live(span, at).map(|(key, _)| Bytes::copy_from_slice(key)).collect()
     }
 
     fn txn(&mut self, r: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         // Evaluate all compares and validate all operations before the first write, so that the txn is atomic.
-        let path = self.choose(r)?;
+        let path = self.compare_to_path(r)?;
         self.check_ops(r, &path, &mut Spans::default())?;
         self.counts.txns += u64::from(path.ops(r).len() > 1);
-        let mut w = self.writing();
+        let mut w = self.write_txn();
         let mut response = w.txn(r, &path)?;
         w.finish();
-        response.header = Some(self.s.header());
+        response.header = Some(self.state.header());
         Ok(response)
     }
 
-    fn choose(&self, r: &pb::TxnRequest) -> Result<Path, Error> {
-        let succeeded = compare_all(&self.s.keys, &self.s.backend, &r.compare, self.s.revision)?;
+    fn compare_to_path(&self, r: &pb::TxnRequest) -> Result<TxnPath, Error> {
+        let succeeded = compare_all(&self.state.keys, &self.state.backend, &r.compare, self.state.revision)?;
         let ops = if succeeded { &r.success } else { &r.failure };
         let nested = ops.iter().filter_map(|op| match &op.request {
-            Some(Op::RequestTxn(r)) => Some(self.choose(r)),
+            Some(Op::RequestTxn(r)) => Some(self.compare_to_path(r)),
             _ => None,
         });
-        Ok(Path { succeeded, nested: nested.collect::<Result<_, _>>()? })
+        Ok(TxnPath { succeeded, nested: nested.collect::<Result<_, _>>()? })
     }
 
     /// Validates the operations on the chosen txn path. `deleted` accumulates the ranges that the txn has deleted so far. A put with `ignore_value` or `ignore_lease` on such a key rejects the whole txn. Go etcd misses this case and panics on every member.
-    fn check_ops(&self, r: &pb::TxnRequest, path: &Path, gone: &mut Spans) -> Result<(), Error> {
+    fn check_ops(&self, r: &pb::TxnRequest, path: &TxnPath, deleted: &mut Spans) -> Result<(), Error> {
         let mut nested = path.nested.iter();
         for op in path.ops(r) {
             match &op.request {
-                Some(Op::RequestRange(r)) => check_txn_range(r, self.s.revision, self.s.compact_revision)?,
+                Some(Op::RequestRange(r)) => check_txn_range(r, self.state.revision, self.state.compact_revision)?,
                 Some(Op::RequestPut(r)) => {
                     self.check_put(r)?;
-                    if (r.ignore_value || r.ignore_lease) && gone.contains(&r.key) {
+                    if (r.ignore_value || r.ignore_lease) && deleted.contains(&r.key) {
                         return Err(api::Error::KeyNotFound.into());
                     }
                 }
-                Some(Op::RequestTxn(r)) => self.check_ops(r, nested.next().unwrap_or(path), gone)?,
-                Some(Op::RequestDeleteRange(r)) => gone.add(r.key.clone(), End::of(&r.key, &r.range_end)),
+                Some(Op::RequestTxn(r)) => self.check_ops(r, nested.next().unwrap_or(path), deleted)?,
+                Some(Op::RequestDeleteRange(r)) => deleted.add(r.key.clone(), End::of(&r.key, &r.range_end)),
                 None => {}
             }
         }
@@ -519,20 +519,20 @@ impl Store {
     }
 
     fn compact(&mut self, r: &pb::CompactionRequest) -> Result<Reply, Error> {
-        if r.revision <= self.s.compact_revision {
+        if r.revision <= self.state.compact_revision {
             return Err(api::Error::Compacted.into());
         }
-        if r.revision > self.s.revision {
+        if r.revision > self.state.revision {
             return Err(api::Error::FutureRev.into());
         }
-        let previous = self.s.compact_revision;
+        let previous = self.state.compact_revision;
         let bytes = schema::revision_key(Rev { main: r.revision, sub: 0 }, false);
         failpoint::point!("compactBeforeCommitScheduledCompact");
         self.set(schema::META, schema::SCHEDULED_COMPACTION, Some(bytes.into()));
         failpoint::point!("compactAfterCommitScheduledCompact");
-        self.s.compact_revision = r.revision;
+        self.state.compact_revision = r.revision;
         self.begin_compaction(r.revision, Some(previous));
-        let response = pb::CompactionResponse { header: Some(self.s.header()) };
+        let response = pb::CompactionResponse { header: Some(self.state.header()) };
         Ok(Reply::Compact { response, physical: r.physical })
     }
 
@@ -544,35 +544,35 @@ impl Store {
         if r.ttl > LEASE_TTL_MAX {
             return Err(api::Error::LeaseTTLTooLarge.into());
         }
-        if self.s.leases.get(&r.id).is_some() {
+        if self.state.leases.get(&r.id).is_some() {
             return Err(api::Error::LeaseExist.into());
         }
         let ttl = r.ttl.max(self.options.min_lease_ttl);
-        self.s.leases.insert(&r.id, Lease { ttl, remaining_ttl: 0, keys: Tree::default() });
+        self.state.leases.insert(&r.id, Lease { ttl, remaining_ttl: 0, keys: Tree::default() });
         self.save_lease(r.id);
-        self.counts.granted(ttl);
+        self.counts.record_grant(ttl);
         effects.push(Effect::LeaseGranted { id: r.id, ttl });
-        let header = Some(self.s.header());
+        let header = Some(self.state.header());
         Ok(Reply::LeaseGrant(pb::LeaseGrantResponse { header, id: r.id, ttl, error: String::new() }))
     }
 
     fn save_lease(&mut self, id: i64) {
-        if let Some(lease) = self.s.leases.get(&id) {
+        if let Some(lease) = self.state.leases.get(&id) {
             let bytes = leasepb::Lease { id, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl }.encode_to_vec();
             self.set(schema::LEASE, &id.to_be_bytes(), Some(bytes.into()));
         }
     }
 
     fn lease_revoke(&self, id: i64) -> Result<Deletion, Error> {
-        let lease = self.s.leases.get(&id).ok_or(api::Error::LeaseNotFound)?;
+        let lease = self.state.leases.get(&id).ok_or(api::Error::LeaseNotFound)?;
         Ok(Deletion { lease: Some(id), ..Deletion::new(lease.keys(), false) })
     }
 
     fn lease_checkpoint(&mut self, r: &pb::LeaseCheckpointRequest, effects: &mut Vec<Effect>) {
-        let known = self.s.cluster_version.as_deref().and_then(api::version::Version::parse);
+        let known = self.state.cluster_version.as_deref().and_then(api::version::Version::parse);
         let persist = self.options.lease_checkpoint_persist || known.is_some_and(|v| (v.major, v.minor) >= (3, 6));
         for c in &r.checkpoints {
-            if self.s.leases.get(&c.id).is_none() {
+            if self.state.leases.get(&c.id).is_none() {
                 continue;
             }
             self.with_lease(c.id, |lease| lease.remaining_ttl = c.remaining_ttl);
@@ -585,28 +585,28 @@ impl Store {
 
     fn alarm(&mut self, r: &pb::AlarmRequest, effects: &mut Vec<Effect>) -> pb::AlarmResponse {
         use pb::alarm_request::AlarmAction;
-        let it = (r.member_id, r.alarm);
+        let alarm_key = (r.member_id, r.alarm);
         let none = r.alarm == pb::AlarmType::None as i32;
         let found: Vec<(u64, i32)> = match AlarmAction::try_from(r.action) {
-            Ok(AlarmAction::Get) => self.s.alarms.iter().filter(|a| none || a.1 == r.alarm).copied().collect(),
+            Ok(AlarmAction::Get) => self.state.alarms.iter().filter(|a| none || a.1 == r.alarm).copied().collect(),
             Ok(AlarmAction::Activate) if !none => {
-                if Arc::make_mut(&mut self.s.alarms).insert(it) {
-                    self.save_alarm(it, true);
+                if Arc::make_mut(&mut self.state.alarms).insert(alarm_key) {
+                    self.save_alarm(alarm_key, true);
                     effects.push(Effect::AlarmsChanged);
                 }
-                vec![it]
+                vec![alarm_key]
             }
-            Ok(AlarmAction::Deactivate) if self.s.alarms.contains(&it) => {
-                Arc::make_mut(&mut self.s.alarms).remove(&it);
-                self.save_alarm(it, false);
+            Ok(AlarmAction::Deactivate) if self.state.alarms.contains(&alarm_key) => {
+                Arc::make_mut(&mut self.state.alarms).remove(&alarm_key);
+                self.save_alarm(alarm_key, false);
                 effects.push(Effect::AlarmsChanged);
-                vec![it]
+                vec![alarm_key]
             }
             // Go etcd crashes on an unknown action. Return an empty response instead.
             _ => Vec::new(),
         };
         let alarms = found.into_iter().map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm }).collect();
-        pb::AlarmResponse { header: Some(self.s.header()), alarms }
+        pb::AlarmResponse { header: Some(self.state.header()), alarms }
     }
 
     fn save_alarm(&mut self, (member_id, alarm): (u64, i32), on: bool) {
@@ -618,14 +618,14 @@ impl Store {
     }
 
     fn set_cluster_version(&mut self, version: &str, effects: &mut Vec<Effect>) {
-        let from = self.s.cluster_version.as_deref().map(str::to_owned);
-        self.s.cluster_version = Some(version.into());
+        let from = self.state.cluster_version.as_deref().map(str::to_owned);
+        self.state.cluster_version = Some(version.into());
         self.set(schema::CLUSTER, schema::CLUSTER_VERSION, Some(Bytes::copy_from_slice(version.as_bytes())));
         effects.push(Effect::ClusterVersionChanged { from, to: version.to_owned() });
     }
 
     fn set_attributes(&mut self, id: u64, name: String, client_urls: Vec<String>) {
-        let Some(member) = Arc::make_mut(&mut self.s.members).get_mut(&id) else { return };
+        let Some(member) = Arc::make_mut(&mut self.state.members).get_mut(&id) else { return };
         member.name = name;
         member.client_urls = Some(client_urls);
         let json = member.json();
@@ -636,13 +636,13 @@ impl Store {
     ///
     /// # Errors
     /// Returns `Fatal` if the change or its context cannot be decoded.
-    pub fn apply_conf_change(&mut self, entry: &Entry) -> Result<ApplyingConf, Error> {
+    pub fn apply_conf_change(&mut self, entry: &Entry) -> Result<ConfChangeResult, Error> {
         let fatal =
             |e: &dyn std::fmt::Display| Error::Fatal(format!("log entry {} contains an invalid conf change: {e}", entry.index));
         let mut change = ConfChange::decode(entry.data.clone()).map_err(|e| fatal(&e))?;
         let request_id = change.id;
-        if entry.index <= self.s.index {
-            return Ok(ApplyingConf { request_id, change: None, reply: Ok(()) });
+        if entry.index <= self.state.index {
+            return Ok(ConfChangeResult { request_id, change: None, reply: Ok(()) });
         }
         let context = match change.kind {
             ConfChangeKind::RemoveNode => ChangeContext::default(),
@@ -660,17 +660,17 @@ impl Store {
             }
         }
         self.advance(entry, false);
-        Ok(ApplyingConf { request_id, change: Some(change), reply })
+        Ok(ConfChangeResult { request_id, change: Some(change), reply })
     }
 
     fn check_conf_change(&self, change: &ConfChange, context: &ChangeContext) -> Result<(), api::Error> {
         let id = change.node_id;
-        let known = self.s.members.get(&id);
-        if self.s.removed.contains(&id) {
+        let known = self.state.members.get(&id);
+        if self.state.removed.contains(&id) {
             return Err(api::Error::MemberNotFound);
         }
         let urls = context.member.peer_urls.as_deref().unwrap_or_default();
-        let mut others = self.s.members.values().filter(|m| m.id != id);
+        let mut others = self.state.members.values().filter(|m| m.id != id);
         let taken = others.any(|m| m.peer_urls.as_deref().unwrap_or_default().iter().any(|u| urls.contains(u)));
         match change.kind {
             ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode if context.is_promote => match known {
@@ -683,7 +683,7 @@ impl Store {
                 Err(api::Error::MemberNotFound)
             }
             // Reject removing the last voter, because raft needs at least one. Go etcd panics on such an entry.
-            ConfChangeKind::RemoveNode if self.s.conf_state.voters == [id] => Err(api::Error::MemberNotEnoughStarted),
+            ConfChangeKind::RemoveNode if self.state.conf_state.voters == [id] => Err(api::Error::MemberNotEnoughStarted),
             _ if taken => Err(api::Error::PeerURLExist),
             ConfChangeKind::AddLearnerNode if self.learners() >= self.options.max_learners => {
                 Err(api::Error::TooManyLearners)
@@ -693,17 +693,17 @@ impl Store {
     }
 
     fn learners(&self) -> usize {
-        self.s.members.values().filter(|m| m.is_learner).count()
+        self.state.members.values().filter(|m| m.is_learner).count()
     }
 
     fn change_members(&mut self, change: &ConfChange, context: ChangeContext) {
         let id = change.node_id;
         let hex = format!("{id:x}");
-        let members = Arc::make_mut(&mut self.s.members);
+        let members = Arc::make_mut(&mut self.state.members);
         match change.kind {
             ConfChangeKind::RemoveNode => {
                 members.remove(&id);
-                Arc::make_mut(&mut self.s.removed).insert(id);
+                Arc::make_mut(&mut self.state.removed).insert(id);
                 self.set(schema::MEMBERS, hex.as_bytes(), None);
                 self.set(schema::MEMBERS_REMOVED, hex.as_bytes(), Some(Bytes::from_static(b"removed")));
                 return;
@@ -723,7 +723,7 @@ impl Store {
                 members.insert(id, Member { id, is_learner, ..context.member });
             }
         }
-        if let Some(json) = self.s.members.get(&id).map(Member::json) {
+        if let Some(json) = self.state.members.get(&id).map(Member::json) {
             self.set(schema::MEMBERS, hex.as_bytes(), Some(json.into()));
         }
         self.derive_conf_state();
@@ -731,18 +731,18 @@ impl Store {
 }
 
 /// The branch that a txn takes, and the branches of its nested txns in order.
-struct Path {
+struct TxnPath {
     succeeded: bool,
-    nested: Vec<Path>,
+    nested: Vec<TxnPath>,
 }
 
-impl Path {
+impl TxnPath {
     fn ops<'a>(&self, r: &'a pb::TxnRequest) -> &'a [pb::RequestOp] {
         if self.succeeded { &r.success } else { &r.failure }
     }
 }
 
-impl Writing<'_> {
+impl WriteTxn<'_> {
     fn next_rev(&mut self) -> Rev {
         let rev = Rev { main: self.main, sub: self.sub };
         self.sub += 1;
@@ -750,38 +750,38 @@ impl Writing<'_> {
     }
 
     fn current(&self, key: &Bytes) -> Result<Option<KeyValue>, Error> {
-        match self.store.s.keys.get(key) {
-            Some(h) if h.last.version > 0 => load_at(&self.store.s.backend, h.last.rev).map(Some),
+        match self.store.state.keys.get(key) {
+            Some(h) if h.last.version > 0 => load_at(&self.store.state.backend, h.last.rev).map(Some),
             _ => Ok(None),
         }
     }
 
     /// Returns the key's value before this write. It is always read if the response or the write requires it (`needed`). For watchers alone, it is read only from memory, because a disk read here would stall all writes.
-    fn old(&mut self, key: &Bytes, needed: bool) -> Result<Option<KeyValue>, Error> {
+    fn old_value(&mut self, key: &Bytes, needed: bool) -> Result<Option<KeyValue>, Error> {
         if needed || !self.store.capture_prev {
             return if needed { self.current(key) } else { Ok(None) };
         }
-        let Some(history) = self.store.s.keys.get(key).filter(|h| h.last.version > 0) else { return Ok(None) };
-        let records = AtOnce::within(&self.store.s.backend, self.prev_left);
+        let Some(history) = self.store.state.keys.get(key).filter(|h| h.last.version > 0) else { return Ok(None) };
+        let records = InlineReader::with_budget(&self.store.state.backend, self.prev_budget);
         let old = load_at(&records, history.last.rev);
-        self.prev_left = records.left();
+        self.prev_budget = records.remaining();
         match old {
             Ok(kv) => Ok(Some(kv)),
-            Err(NotAtOnce::Later) => Ok(None),
-            Err(NotAtOnce::Failed(e)) => Err(e),
+            Err(InlineError::WouldBlock) => Ok(None),
+            Err(InlineError::Failed(e)) => Err(e),
         }
     }
 
     fn put(&mut self, r: &pb::PutRequest) -> Result<pb::PutResponse, Error> {
         let key = Bytes::copy_from_slice(&r.key);
-        let is_shown = r.prev_kv && self.store.is_awaited;
-        let old = self.old(&key, is_shown || r.ignore_value || r.ignore_lease)?;
+        let returns_prev_kv = r.prev_kv && self.store.is_awaited;
+        let old = self.old_value(&key, returns_prev_kv || r.ignore_value || r.ignore_lease)?;
         let kept = old.as_ref();
         let value = if r.ignore_value { kept.map(|o| o.value.clone()) } else { None };
         let value = value.unwrap_or_else(|| Bytes::copy_from_slice(&r.value));
         let lease = if r.ignore_lease { kept.map_or(0, |o| o.lease) } else { r.lease };
         let rev = self.next_rev();
-        let (create_revision, version) = self.store.s.keys.put(&key, rev);
+        let (create_revision, version) = self.store.state.keys.put(&key, rev);
         let kv = KeyValue { key: key.clone(), create_revision, mod_revision: self.main, version, value, lease };
         self.store.set_record(rev, Record { tombstone: false, value: kv.encode_to_vec().into() });
         self.store.attach(&key, lease);
@@ -792,7 +792,7 @@ impl Writing<'_> {
         self.store.counts.puts += 1;
         self.store.counts.put_bytes += (kv.key.len() + kv.value.len()) as u64;
         self.events.push(Event::Put { kv: Arc::new(kv), prev });
-        Ok(pb::PutResponse { header: None, prev_kv: old.filter(|_| is_shown) })
+        Ok(pb::PutResponse { header: None, prev_kv: old.filter(|_| returns_prev_kv) })
     }
 
     /// Returns the `prev_kv` for a watch event: the key's value at the previous main revision, even if this transaction has already changed the key.
@@ -804,7 +804,7 @@ impl Writing<'_> {
         if kv.mod_revision < self.main {
             return Ok(Prev::Some(Arc::new(kv.clone())));
         }
-        let before = self.store.s.value_at(&kv.key, self.main - 1)?;
+        let before = self.store.state.value_at(&kv.key, self.main - 1)?;
         Ok(before.map_or(Prev::None, Prev::Some))
     }
 
@@ -820,12 +820,12 @@ impl Writing<'_> {
 
     /// Deletes the key if it exists. Returns its old value if `prev_kv` is set; otherwise avoids blocking on the disk.
     fn delete(&mut self, key: &Bytes, prev_kv: bool) -> Result<Option<KeyValue>, Error> {
-        if self.store.s.keys.get(key).is_none_or(|h| h.last.version == 0) {
+        if self.store.state.keys.get(key).is_none_or(|h| h.last.version == 0) {
             return Ok(None);
         }
-        let old = self.old(key, prev_kv)?;
+        let old = self.old_value(key, prev_kv)?;
         let rev = self.next_rev();
-        self.store.s.keys.tombstone(key, rev);
+        self.store.state.keys.tombstone(key, rev);
         let tombstone = KeyValue { key: key.clone(), ..KeyValue::default() };
         self.store.set_record(rev, Record { tombstone: true, value: tombstone.encode_to_vec().into() });
         if !failpoint::mutant!("leaseNotDetached") {
@@ -837,27 +837,27 @@ impl Writing<'_> {
         Ok(old.filter(|_| prev_kv))
     }
 
-    fn txn(&mut self, r: &pb::TxnRequest, path: &Path) -> Result<pb::TxnResponse, Error> {
+    fn txn(&mut self, r: &pb::TxnRequest, path: &TxnPath) -> Result<pb::TxnResponse, Error> {
         let mut nested = path.nested.iter();
         let mut responses = Vec::new();
         for op in path.ops(r) {
-            let answer = match &op.request {
-                Some(Op::RequestRange(r)) => Answer::ResponseRange(self.range(r)?),
+            let op_response = match &op.request {
+                Some(Op::RequestRange(r)) => OpResponse::ResponseRange(self.range(r)?),
                 Some(Op::RequestPut(r)) => {
                     let response = self.put(r)?;
-                    Answer::ResponsePut(pb::PutResponse { header: Some(self.header()), ..response })
+                    OpResponse::ResponsePut(pb::PutResponse { header: Some(self.header()), ..response })
                 }
                 Some(Op::RequestDeleteRange(r)) => {
                     let response = self.delete_range(r)?;
-                    Answer::ResponseDeleteRange(pb::DeleteRangeResponse { header: Some(self.header()), ..response })
+                    OpResponse::ResponseDeleteRange(pb::DeleteRangeResponse { header: Some(self.header()), ..response })
                 }
                 Some(Op::RequestTxn(r)) => {
                     let response = self.txn(r, nested.next().unwrap_or(path))?;
-                    Answer::ResponseTxn(pb::TxnResponse { header: Some(pb::ResponseHeader::default()), ..response })
+                    OpResponse::ResponseTxn(pb::TxnResponse { header: Some(pb::ResponseHeader::default()), ..response })
                 }
                 None => continue,
             };
-            responses.push(pb::ResponseOp { response: Some(answer) });
+            responses.push(pb::ResponseOp { response: Some(op_response) });
         }
         Ok(pb::TxnResponse { header: None, succeeded: path.succeeded, responses })
     }
@@ -878,14 +878,14 @@ impl Writing<'_> {
         }
         let current = self.revision();
         let at = if r.revision <= 0 { current } else { r.revision };
-        let mut response = range(&self.store.s.keys, &self.store.s.backend, r, at, at >= current)?;
+        let mut response = range(&self.store.state.keys, &self.store.state.backend, r, at, at >= current)?;
         response.header = Some(self.header());
         Ok(response)
     }
 
     fn finish(self) {
         if self.sub > 0 {
-            self.store.s.revision = self.main;
+            self.store.state.revision = self.main;
             self.store.record_change(self.main, self.events);
         }
     }

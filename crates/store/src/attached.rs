@@ -4,10 +4,10 @@
 
 use crate::applied::Attached;
 use crate::store::Store;
-use crate::tree::Weigh;
-use crate::verify::broken;
+use crate::tree::Weighted;
+use crate::verify::violation;
 
-impl Weigh for i64 {}
+impl Weighted for i64 {}
 
 impl Store {
     /// Attaches the key to `lease`, detaching it from any other. If `lease` is 0 or unknown, the key is only detached.
@@ -16,7 +16,7 @@ impl Store {
             return;
         }
         self.detach(key);
-        if lease != 0 && self.s.leases.get(&lease).is_some() {
+        if lease != 0 && self.state.leases.get(&lease).is_some() {
             self.with_lease(lease, |l| {
                 l.keys.insert(key, Attached);
             });
@@ -35,13 +35,13 @@ impl Store {
 
     /// Checks that the key-to-lease map agrees with the leases' key sets.
     pub(crate) fn verify_attached(&self) -> Result<(), crate::Error> {
-        let leases = self.s.leases.iter();
+        let leases = self.state.leases.iter();
         let held = leases.flat_map(|(id, lease)| lease.keys.iter().map(|(key, _)| (key, *id)));
         let mut held: Vec<(&[u8], i64)> = held.collect();
         held.sort_unstable();
         match self.attached.iter().map(|(key, id)| (key, *id)).eq(held) {
             true => Ok(()),
-            false => broken("the key-to-lease map does not match the leases' key sets".into()),
+            false => violation("the key-to-lease map does not match the leases' key sets".into()),
         }
     }
 }

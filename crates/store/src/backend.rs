@@ -5,7 +5,7 @@
 use crate::Error;
 use crate::index::Rev;
 use crate::schema::{self, parse_revision, revision_key};
-use crate::tree::{Tree, Weigh};
+use crate::tree::{Tree, Weighted};
 use bytes::Bytes;
 use std::cell::Cell;
 use std::ops::Bound;
@@ -17,8 +17,8 @@ pub struct Record {
     pub value: Bytes,
 }
 
-impl Weigh for Record {}
-impl Weigh for Option<Bytes> {}
+impl Weighted for Record {}
+impl Weighted for Option<Bytes> {}
 
 /// An in-memory overlay of changes on top of the backend.
 #[derive(Clone, Debug, Default)]
@@ -81,21 +81,21 @@ pub struct Backend {
 }
 
 /// A source of the encoded `KeyValue` records written by puts.
-pub trait Records {
+pub trait RecordReader {
     type Error: From<Error>;
 
     /// Returns the record that the put at `rev` wrote, if it is stored.
-    fn put_record(&self, rev: Rev) -> Result<Option<Bytes>, Self::Error>;
+    fn get_record(&self, rev: Rev) -> Result<Option<Bytes>, Self::Error>;
 
     /// Reports work other than reading records, as an equivalent number of bytes. May block to throttle the caller.
-    fn pace(&self, _bytes: usize) {}
+    fn throttle(&self, _bytes: usize) {}
 }
 
-impl Records for Backend {
+impl RecordReader for Backend {
     type Error = Error;
 
-    fn put_record(&self, rev: Rev) -> Result<Option<Bytes>, Error> {
-        match self.recent(rev) {
+    fn get_record(&self, rev: Rev) -> Result<Option<Bytes>, Error> {
+        match self.unflushed(rev) {
             Some(record) => Ok(Some(record.value.clone())),
             None => Ok(self.view.get(schema::KEY.as_bytes(), &revision_key(rev, false))?),
         }
@@ -103,90 +103,90 @@ impl Records for Backend {
 }
 
 /// Callback that a long read invokes with the number of bytes processed. It may block to throttle the read, and returns `false` if the request was canceled.
-pub type Patience<'a> = &'a (dyn Fn(usize) -> bool + 'a);
+pub type CancelCheck<'a> = &'a (dyn Fn(usize) -> bool + 'a);
 
 /// A record reader for long reads. It may block on the disk, and calls `cancel_check` after each record.
-pub struct Unhurried<'a> {
+pub struct ThrottledReader<'a> {
     pub backend: &'a Backend,
-    pub patience: Patience<'a>,
+    pub cancel_check: CancelCheck<'a>,
 }
 
-impl Records for Unhurried<'_> {
+impl RecordReader for ThrottledReader<'_> {
     type Error = Error;
 
-    fn put_record(&self, rev: Rev) -> Result<Option<Bytes>, Error> {
-        let value = self.backend.put_record(rev)?;
-        match (self.patience)(value.as_ref().map_or(0, Bytes::len)) {
+    fn get_record(&self, rev: Rev) -> Result<Option<Bytes>, Error> {
+        let value = self.backend.get_record(rev)?;
+        match (self.cancel_check)(value.as_ref().map_or(0, Bytes::len)) {
             true => Ok(value),
             false => Err(api::Error::Canceled.into()),
         }
     }
 
-    fn pace(&self, bytes: usize) {
+    fn throttle(&self, bytes: usize) {
         // Ignore the result, because the next record read detects cancellation.
-        (self.patience)(bytes);
+        (self.cancel_check)(bytes);
     }
 }
 
 /// A record reader for threads that must not block. It reads only from memory, up to a small byte budget.
-pub struct AtOnce<'a> {
+pub struct InlineReader<'a> {
     backend: &'a Backend,
     /// Remaining read budget, in bytes.
-    left: Cell<usize>,
+    remaining: Cell<usize>,
 }
 
 /// The reason why an inline read did not complete.
 #[derive(Debug)]
-pub enum NotAtOnce {
+pub enum InlineError {
     /// The read needs disk I/O or exceeds the budget.
-    Later,
+    WouldBlock,
     Failed(Error),
 }
 
-impl From<Error> for NotAtOnce {
+impl From<Error> for InlineError {
     fn from(e: Error) -> Self {
-        NotAtOnce::Failed(e)
+        InlineError::Failed(e)
     }
 }
 
-impl<'a> AtOnce<'a> {
+impl<'a> InlineReader<'a> {
     /// Default read budget in bytes, about 100 µs of work.
     const BUDGET: usize = 64 << 10;
     /// Fixed cost charged for the B+tree lookup of each record, in bytes.
-    const FIND: usize = 2 << 10;
+    const LOOKUP_COST: usize = 2 << 10;
 
-    pub fn new(backend: &'a Backend) -> AtOnce<'a> {
-        AtOnce::within(backend, AtOnce::BUDGET)
+    pub fn new(backend: &'a Backend) -> InlineReader<'a> {
+        InlineReader::with_budget(backend, InlineReader::BUDGET)
     }
 
     /// Creates a reader with a budget of `bytes`.
-    pub fn within(backend: &'a Backend, bytes: usize) -> AtOnce<'a> {
-        AtOnce { backend, left: Cell::new(bytes) }
+    pub fn with_budget(backend: &'a Backend, bytes: usize) -> InlineReader<'a> {
+        InlineReader { backend, remaining: Cell::new(bytes) }
     }
 
     /// Returns the remaining budget in bytes.
-    pub fn left(&self) -> usize {
-        self.left.get()
+    pub fn remaining(&self) -> usize {
+        self.remaining.get()
     }
 
-    fn spend(&self, bytes: usize) -> Result<(), NotAtOnce> {
-        let left = self.left.get().checked_sub(bytes).ok_or(NotAtOnce::Later)?;
-        self.left.set(left);
+    fn spend(&self, bytes: usize) -> Result<(), InlineError> {
+        let remaining = self.remaining.get().checked_sub(bytes).ok_or(InlineError::WouldBlock)?;
+        self.remaining.set(remaining);
         Ok(())
     }
 }
 
-impl Records for AtOnce<'_> {
-    type Error = NotAtOnce;
+impl RecordReader for InlineReader<'_> {
+    type Error = InlineError;
 
-    fn put_record(&self, rev: Rev) -> Result<Option<Bytes>, NotAtOnce> {
-        self.spend(AtOnce::FIND)?;
-        let value = match self.backend.recent(rev) {
+    fn get_record(&self, rev: Rev) -> Result<Option<Bytes>, InlineError> {
+        self.spend(InlineReader::LOOKUP_COST)?;
+        let value = match self.backend.unflushed(rev) {
             Some(record) => Some(record.value.clone()),
-            None => match self.backend.view.get_at_once(schema::KEY.as_bytes(), &revision_key(rev, false)) {
+            None => match self.backend.view.try_get(schema::KEY.as_bytes(), &revision_key(rev, false)) {
                 Ok(value) => value,
-                Err(bolt::Error::NotInMemory) => return Err(NotAtOnce::Later),
-                Err(e) => return Err(NotAtOnce::Failed(e.into())),
+                Err(bolt::Error::NotInMemory) => return Err(InlineError::WouldBlock),
+                Err(e) => return Err(InlineError::Failed(e.into())),
             },
         };
         self.spend(value.as_ref().map_or(0, Bytes::len))?;
@@ -195,15 +195,15 @@ impl Records for AtOnce<'_> {
 }
 
 /// A reader for one-time reads of many records in ascending revision order. It does not cache leaf pages.
-pub struct Passing<'a> {
+pub struct ScanReader<'a> {
     backend: &'a Backend,
-    stored: bolt::Passing<'a>,
+    stored: bolt::ScanReader<'a>,
 }
 
-impl Passing<'_> {
+impl ScanReader<'_> {
     /// Returns the record that the put at `rev` wrote, if it is stored.
-    pub fn put_record(&mut self, rev: Rev) -> Result<Option<Bytes>, Error> {
-        match self.backend.recent(rev) {
+    pub fn get_record(&mut self, rev: Rev) -> Result<Option<Bytes>, Error> {
+        match self.backend.unflushed(rev) {
             Some(record) => Ok(Some(record.value.clone())),
             None => Ok(self.stored.get(&revision_key(rev, false))?),
         }
@@ -211,12 +211,12 @@ impl Passing<'_> {
 }
 
 impl Backend {
-    pub fn passing(&self) -> Result<Passing<'_>, Error> {
-        Ok(Passing { backend: self, stored: self.view.passing(schema::KEY.as_bytes())? })
+    pub fn scan_reader(&self) -> Result<ScanReader<'_>, Error> {
+        Ok(ScanReader { backend: self, stored: self.view.scan_reader(schema::KEY.as_bytes())? })
     }
 
     /// Returns the record of `rev` if it is in an overlay.
-    fn recent(&self, rev: Rev) -> Option<&Record> {
+    fn unflushed(&self, rev: Rev) -> Option<&Record> {
         [&self.active, &self.frozen].into_iter().find_map(|layer| layer.revs.get(&rev))
     }
 

@@ -46,14 +46,14 @@ pub struct Change {
 
 impl Change {
     /// Groups events, which must be in revision order, into one `Change` per revision.
-    pub fn all_of(events: &[Event], pace: bolt::Pace<'_>) -> Vec<Change> {
-        let revisions = events.chunk_by(|a, b| a.kv().mod_revision == b.kv().mod_revision).inspect(|_| pace(0));
+    pub fn group_by_revision(events: &[Event], yield_hook: bolt::YieldHook<'_>) -> Vec<Change> {
+        let revisions = events.chunk_by(|a, b| a.kv().mod_revision == b.kv().mod_revision).inspect(|_| yield_hook(0));
         revisions.map(|events| Change { revision: events[0].kv().mod_revision, events: events.into() }).collect()
     }
 }
 
 /// Callback that receives events one at a time.
-pub type Visit<'a> = &'a mut dyn FnMut(Event) -> Result<(), Error>;
+pub type EventVisitor<'a> = &'a mut dyn FnMut(Event) -> Result<(), Error>;
 
 /// Read access to past events and values, used to catch up unsynced watchers. Implemented by `Applied` and by test models.
 pub trait History: Send + Sync {
@@ -65,7 +65,7 @@ pub trait History: Send + Sync {
     ///
     /// # Errors
     /// Returns errors from the backend and from `visit`.
-    fn scan(&self, from: i64, to: i64, max_revisions: usize, max_bytes: usize, visit: Visit<'_>) -> Result<i64, Error>;
+    fn scan(&self, from: i64, to: i64, max_revisions: usize, max_bytes: usize, visit: EventVisitor<'_>) -> Result<i64, Error>;
     /// Returns all changes from revision `from` onward.
     ///
     /// # Errors
@@ -76,7 +76,7 @@ pub trait History: Send + Sync {
             events.push(event);
             Ok(())
         })?;
-        Ok(Change::all_of(&events, &|_| ()))
+        Ok(Change::group_by_revision(&events, &|_| ()))
     }
     /// Returns the key's value as of `revision`, or `None` if the key did not exist or the revision is compacted.
     fn value_at(&self, key: &[u8], revision: i64) -> Result<Option<Arc<KeyValue>>, Error>;

@@ -10,18 +10,18 @@
 
 use crate::applied::{KvHash, KvHasher};
 use crate::backend::revision_of;
-use crate::index::{Kept, Rev};
+use crate::index::{KeepSet, Rev};
 use crate::{Error, Store, schema};
-use bolt::{Fill, Pace, Verdict, WriteTx};
+use bolt::{Fill, YieldHook, SweepAction, WriteTx};
 use bytes::Bytes;
 use std::sync::Arc;
 
 /// Number of compaction hashes to retain, as in Go etcd.
-const HASHES: usize = 10;
+const HASHES_MAX: usize = 10;
 
 /// The current phase of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
+pub enum CompactionPhase {
     /// Removing revisions from the key index. Advanced by [`Store::compact_index`].
     Index,
     /// Deleting records from the backend. Advanced by [`Store::freeze_and_sweep`].
@@ -40,26 +40,26 @@ pub struct SweepLimit {
 #[derive(Clone, Debug)]
 pub(crate) struct Compaction {
     revision: i64,
-    phase: Phase,
+    phase: CompactionPhase,
     /// Key to resume at: a user key in the index phase, then a revision key in the `key` bucket.
     from: Bytes,
     /// Computes the compaction's hash. As in Go etcd, it is set only if the previous compaction had finished when this one was requested.
     hasher: Option<KvHasher>,
     /// Revisions to keep. Complete and shared with the sweeps once the index phase ends.
-    kept: Arc<Kept>,
+    kept: Arc<KeepSet>,
 }
 
 /// The part of a compaction that one flush performs.
 #[derive(Debug)]
 pub(crate) struct Sweep {
     /// State of the compaction when the flush started.
-    of: Compaction,
+    compaction: Compaction,
     limit: SweepLimit,
 }
 
 /// The compaction progress made by one flush.
 #[derive(Debug)]
-pub struct Swept {
+pub struct SweepResult {
     revision: i64,
     /// Key at which the next sweep starts, or `None` if the compaction is finished.
     next: Option<Bytes>,
@@ -69,7 +69,7 @@ pub struct Swept {
     deleted: u64,
 }
 
-impl Swept {
+impl SweepResult {
     /// Returns the number of records scanned.
     pub fn records(&self) -> usize {
         self.records
@@ -83,7 +83,7 @@ impl Swept {
 
 impl Store {
     /// Returns the phase of the running compaction, if any. A compaction runs until its last sweep is durable.
-    pub fn compaction_phase(&self) -> Option<Phase> {
+    pub fn compaction_phase(&self) -> Option<CompactionPhase> {
         self.compaction.as_ref().map(|c| c.phase)
     }
 
@@ -96,21 +96,21 @@ impl Store {
         tracing::info!(revision, "compact tree index");
         let hasher = previous.map(|previous| KvHasher::new(revision, previous));
         self.compaction =
-            Some(Compaction { revision, phase: Phase::Index, from: Bytes::new(), hasher, kept: Arc::default() });
+            Some(Compaction { revision, phase: CompactionPhase::Index, from: Bytes::new(), hasher, kept: Arc::default() });
     }
 
     /// Runs one step of the index phase, processing at most `keys` keys or revision chunks. Does nothing outside that phase.
     pub fn compact_index(&mut self, keys: usize) {
-        let Some(c) = self.compaction.as_mut().filter(|c| c.phase == Phase::Index) else { return };
+        let Some(c) = self.compaction.as_mut().filter(|c| c.phase == CompactionPhase::Index) else { return };
         let kept = Arc::get_mut(&mut c.kept).expect("the keep set is not shared before the first sweep");
-        (c.phase, c.from) = match self.s.keys.compact(c.revision, &c.from, keys, kept) {
-            Some(next) => (Phase::Index, next),
-            None => (Phase::Records, Bytes::new()),
+        (c.phase, c.from) = match self.state.keys.compact(c.revision, &c.from, keys, kept) {
+            Some(next) => (CompactionPhase::Index, next),
+            None => (CompactionPhase::Records, Bytes::new()),
         };
     }
 
     /// Records the result of a sweep once it is durable.
-    pub(crate) fn note_swept(&mut self, swept: Swept) {
+    pub(crate) fn finish_sweep(&mut self, swept: SweepResult) {
         let c = self.compaction.take().filter(|c| c.revision == swept.revision).expect("a sweep must belong to the running compaction");
         self.counts.compacted += swept.deleted;
         if let Some(from) = swept.next {
@@ -120,7 +120,7 @@ impl Store {
         self.counts.compactions += 1;
         self.counts.last_compaction = swept.revision;
         if let Some(hasher) = swept.hasher {
-            let hashes: &mut Vec<KvHash> = Arc::make_mut(&mut self.s.hashes);
+            let hashes: &mut Vec<KvHash> = Arc::make_mut(&mut self.state.hashes);
             let done = hasher.finish();
             tracing::info!(
                 hash = done.hash,
@@ -129,7 +129,7 @@ impl Store {
                 "storing new hash"
             );
             hashes.push(done);
-            hashes.drain(..hashes.len().saturating_sub(HASHES));
+            hashes.drain(..hashes.len().saturating_sub(HASHES_MAX));
         }
         if let Some(next) = self.next_compaction.take() {
             self.begin_compaction(next, None);
@@ -140,25 +140,25 @@ impl Store {
 impl Compaction {
     /// Returns the next sweep, or `None` if the index phase is not finished.
     pub fn sweep(&self, limit: SweepLimit) -> Option<Sweep> {
-        (self.phase == Phase::Records).then(|| Sweep { of: self.clone(), limit })
+        (self.phase == CompactionPhase::Records).then(|| Sweep { compaction: self.clone(), limit })
     }
 }
 
 impl Sweep {
     /// Deletes compacted records in `tx`, which must contain all revisions up to the compaction revision. Can be retried in a new transaction if `tx` fails.
-    pub fn run(&self, tx: &mut WriteTx, pace: Pace<'_>) -> Result<Swept, Error> {
+    pub fn run(&self, tx: &mut WriteTx, yield_hook: YieldHook<'_>) -> Result<SweepResult, Error> {
         failpoint::point!("compactAfterAcquiredBatchTxLock");
         let mut swept =
-            Swept { revision: self.of.revision, next: None, hasher: self.of.hasher, records: 0, bytes: 0, deleted: 0 };
-        let mut sound = Ok(());
-        tx.sweep(schema::KEY.as_bytes(), &self.of.from, &mut |key, value| {
-            pace(value.len());
-            self.judge(key, value, &mut swept).unwrap_or_else(|e| {
-                sound = Err(e);
-                Verdict::Stop
+            SweepResult { revision: self.compaction.revision, next: None, hasher: self.compaction.hasher, records: 0, bytes: 0, deleted: 0 };
+        let mut result = Ok(());
+        tx.sweep(schema::KEY.as_bytes(), &self.compaction.from, &mut |key, value| {
+            yield_hook(value.len());
+            self.visit_record(key, value, &mut swept).unwrap_or_else(|e| {
+                result = Err(e);
+                SweepAction::Stop
             })
         })?;
-        sound?;
+        result?;
         if let Some(main) = swept.finished() {
             let bytes = schema::revision_key(Rev { main, sub: 0 }, false);
             failpoint::point!("compactBeforeSetFinishedCompact");
@@ -168,22 +168,22 @@ impl Sweep {
         Ok(swept)
     }
 
-    fn judge(&self, key: &[u8], value: &[u8], swept: &mut Swept) -> Result<Verdict, Error> {
+    fn visit_record(&self, key: &[u8], value: &[u8], swept: &mut SweepResult) -> Result<SweepAction, Error> {
         let (rev, tombstone) = revision_of(key)?;
-        if rev.main > self.of.revision {
-            return Ok(Verdict::Stop);
+        if rev.main > self.compaction.revision {
+            return Ok(SweepAction::Stop);
         }
         if swept.records > 0 && (swept.records >= self.limit.records || swept.bytes >= self.limit.bytes) {
             swept.next = Some(Bytes::copy_from_slice(key));
-            return Ok(Verdict::Stop);
+            return Ok(SweepAction::Stop);
         }
         swept.records += 1;
         swept.bytes += value.len();
-        let keep = self.of.kept.holds(rev);
+        let keep = self.compaction.kept.contains(rev);
         if let Some(hasher) = &mut swept.hasher {
-            hasher.add(rev, tombstone, value, !self.of.kept.is_empty(), || Ok(keep))?;
+            hasher.add(rev, tombstone, value, !self.compaction.kept.is_empty(), || Ok(keep))?;
         }
         swept.deleted += u64::from(!keep);
-        Ok(if keep { Verdict::Keep } else { Verdict::Delete })
+        Ok(if keep { SweepAction::Keep } else { SweepAction::Delete })
     }
 }

@@ -106,7 +106,7 @@ impl Default for Counts {
 
 impl Counts {
     /// Records a lease grant with a TTL of `ttl` seconds.
-    pub(crate) fn granted(&mut self, ttl: i64) {
+    pub(crate) fn record_grant(&mut self, ttl: i64) {
         let ttl = u64::try_from(ttl).unwrap_or(0);
         let bucket = (0..TTL_BOUNDS).take_while(|n| ttl > 1 << n).count();
         self.ttls[bucket] += 1;
@@ -115,8 +115,8 @@ impl Counts {
     }
 
     /// Records an applied entry. As in Go etcd, a `Compacted` error counts as success.
-    pub(crate) fn done(&mut self, kind: Kind, outcome: Result<(), &api::Error>) {
-        let failed = !matches!(outcome, Ok(()) | Err(api::Error::Compacted));
+    pub(crate) fn record_apply(&mut self, kind: Kind, result: Result<(), &api::Error>) {
+        let failed = !matches!(result, Ok(()) | Err(api::Error::Compacted));
         self.applied[kind as usize][usize::from(failed)] += 1;
     }
 }
@@ -129,14 +129,14 @@ mod tests {
     fn ttls_fall_into_doubling_buckets() {
         let mut counts = Counts::default();
         for ttl in [-1, 0, 1, 2, 3, 4, 1 << 23, (1 << 23) + 1] {
-            counts.granted(ttl);
+            counts.record_grant(ttl);
         }
         assert_eq!((counts.ttls[0], counts.ttls[1], counts.ttls[2]), (3, 1, 2));
         assert_eq!((counts.ttls[23], counts.ttls[24], counts.leases_granted), (1, 1, 8));
     }
 
     #[test]
-    fn every_request_of_the_log_has_its_name() {
+    fn request_kinds_map_to_metric_labels() {
         let put = InternalRaftRequest { put: Some(Default::default()), ..Default::default() };
         assert_eq!(Kind::NAMES[Kind::of(&put) as usize], "Put");
         assert_eq!(Kind::NAMES[Kind::of(&InternalRaftRequest::default()) as usize], "unknown");

@@ -7,7 +7,7 @@
 //! spans    head, a, b, c, …, tail                               in send order
 //! ```
 
-use crate::Pace;
+use crate::YieldHook;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message as _;
@@ -19,37 +19,37 @@ const LARGE: usize = 64 << 10;
 /// Size of a buffer block in bytes. A larger pair gets a block of its own size.
 const BLOCK: usize = 256 << 10;
 /// Protobuf field number of `RangeResponse.kvs`.
-const KVS: u32 = 2;
+const KVS_FIELD: u32 = 2;
 /// Maximum size of a pair's field tag and length prefix, in bytes.
-const FIELD: usize = 11;
+const FIELD_PREFIX_MAX: usize = 11;
 
 /// A range response, either as a message or already encoded.
 #[derive(Debug)]
-pub enum Ranged {
+pub enum RangeOutput {
     /// A response that is small enough to encode on a network thread.
     Small(pb::RangeResponse),
     Large(EncodedRange),
 }
 
-impl Ranged {
+impl RangeOutput {
     /// Wraps a response, encoding it if it is large. Calls `yield_hook` after each encoded pair.
-    pub fn of(mut range: pb::RangeResponse, pace: Pace<'_>) -> Ranged {
+    pub fn new(mut range: pb::RangeResponse, yield_hook: YieldHook<'_>) -> RangeOutput {
         let mut bytes = 0;
         let is_large = range.kvs.iter().any(|kv| {
             bytes += kv.encoded_len();
             bytes > LARGE
         });
         if !is_large {
-            return Ranged::Small(range);
+            return RangeOutput::Small(range);
         }
         let kvs = std::mem::take(&mut range.kvs);
         let mut encoder = Encoder::new(range, kvs.len());
         // Drop each pair as soon as it is encoded, to release the backend page that it references.
-        for (place, kv) in kvs.into_iter().enumerate() {
-            encoder.pair(place, kv.encoded_len(), |block| kv.encode_raw(block));
-            pace(kv.encoded_len());
+        for (position, kv) in kvs.into_iter().enumerate() {
+            encoder.add_pair(position, kv.encoded_len(), |block| kv.encode_raw(block));
+            yield_hook(kv.encoded_len());
         }
-        Ranged::Large(encoder.finish())
+        RangeOutput::Large(encoder.finish())
     }
 }
 
@@ -59,7 +59,7 @@ pub struct EncodedRange {
     parts: Arc<Parts>,
     /// Read position, as a span index and a byte offset within that span.
     next: (usize, usize),
-    left: usize,
+    remaining: usize,
 }
 
 #[derive(Debug, PartialEq)]
@@ -92,23 +92,23 @@ impl EncodedRange {
 
     /// Returns the number of bytes that `take` has not returned yet.
     pub fn bytes_left(&self) -> usize {
-        self.left
+        self.remaining
     }
 
     /// Returns the next `bytes_max` bytes, or fewer at the end of the response.
     pub fn take(&mut self, bytes_max: usize) -> Vec<u8> {
-        let bytes = bytes_max.min(self.left);
-        let mut piece = Vec::with_capacity(bytes);
-        while piece.len() < bytes {
+        let bytes = bytes_max.min(self.remaining);
+        let mut chunk = Vec::with_capacity(bytes);
+        while chunk.len() < bytes {
             let (at, offset) = self.next;
             let span = self.parts.spans[at];
             let rest = &self.parts.blocks[span.block][span.start as usize + offset..span.end as usize];
-            let part = rest.len().min(bytes - piece.len());
-            piece.extend_from_slice(&rest[..part]);
+            let part = rest.len().min(bytes - chunk.len());
+            chunk.extend_from_slice(&rest[..part]);
             self.next = if part == rest.len() { (at + 1, 0) } else { (at, offset + part) };
         }
-        self.left -= bytes;
-        piece
+        self.remaining -= bytes;
+        chunk
     }
 }
 
@@ -132,9 +132,9 @@ impl Encoder {
     }
 
     /// Adds the pair at `position` in the response. `write` must append exactly `bytes` bytes.
-    pub fn pair(&mut self, place: usize, bytes: usize, write: impl FnOnce(&mut Vec<u8>)) {
-        self.add(place + 1, FIELD + bytes, |block| {
-            encode_key(KVS, WireType::LengthDelimited, block);
+    pub fn add_pair(&mut self, position: usize, bytes: usize, write: impl FnOnce(&mut Vec<u8>)) {
+        self.add(position + 1, FIELD_PREFIX_MAX + bytes, |block| {
+            encode_key(KVS_FIELD, WireType::LengthDelimited, block);
             encode_varint(bytes as u64, block);
             write(block);
         });
@@ -155,7 +155,7 @@ impl Encoder {
     /// Returns the encoded response. All pairs must have been added.
     pub fn finish(mut self) -> EncodedRange {
         self.parts.blocks.push(self.block.into());
-        EncodedRange { left: self.parts.bytes, parts: Arc::new(self.parts), next: (0, 0) }
+        EncodedRange { remaining: self.parts.bytes, parts: Arc::new(self.parts), next: (0, 0) }
     }
 }
 
@@ -176,22 +176,22 @@ mod tests {
     }
 
     #[test]
-    fn a_large_range_is_encoded_in_pieces_as_prost_would_encode_the_whole() {
+    fn large_range_chunks_match_prost_encoding() {
         let bare = pb::RangeResponse { kvs: range(9, LARGE).kvs, ..Default::default() };
         for range in [range(3000, 100), range(3, LARGE), range(2, 3 * BLOCK), range(200_000, 0), bare] {
-            let (whole, pairs) = (range.encode_to_vec(), range.kvs.len());
-            let Ranged::Large(encoded) = Ranged::of(range, &|_| ()) else { unreachable!("a range of {pairs} pairs must be pre-encoded") };
-            assert_eq!((encoded.bytes_left(), encoded.pairs()), (whole.len(), pairs));
+            let (expected, pairs) = (range.encode_to_vec(), range.kvs.len());
+            let RangeOutput::Large(encoded) = RangeOutput::new(range, &|_| ()) else { unreachable!("a range of {pairs} pairs must be pre-encoded") };
+            assert_eq!((encoded.bytes_left(), encoded.pairs()), (expected.len(), pairs));
             for bytes in [7, LARGE, usize::MAX] {
-                let mut own = encoded.clone();
-                assert!(whole.chunks(bytes).all(|piece| own.take(bytes) == piece), "encoding differs for {pairs} pairs read in {bytes}-byte chunks");
-                assert!(own.take(bytes).is_empty() && Arc::ptr_eq(&own.parts, &encoded.parts));
+                let mut cursor = encoded.clone();
+                assert!(expected.chunks(bytes).all(|chunk| cursor.take(bytes) == chunk), "encoding differs for {pairs} pairs read in {bytes}-byte chunks");
+                assert!(cursor.take(bytes).is_empty() && Arc::ptr_eq(&cursor.parts, &encoded.parts));
             }
         }
     }
 
     #[test]
-    fn a_small_range_stays_as_it_is() {
-        assert!(matches!(Ranged::of(range(10, 100), &|_| ()), Ranged::Small(small) if small == range(10, 100)));
+    fn small_range_is_not_pre_encoded() {
+        assert!(matches!(RangeOutput::new(range(10, 100), &|_| ()), RangeOutput::Small(small) if small == range(10, 100)));
     }
 }

@@ -129,7 +129,7 @@ pub fn is_v2(entry: &Entry) -> bool {
 ///
 /// The only request newer than 3.5 is `DowngradeVersionTest` of 3.6, which can name a still newer version (etcd
 /// `wal/version.go`).
-pub fn oldest_reader(entry: &Entry) -> Option<Version> {
+pub fn min_etcd_version(entry: &Entry) -> Option<Version> {
     let request = match entry.kind {
         EntryKind::Normal => wire::decode_entry(&entry.data).unwrap_or_default(),
         EntryKind::ConfChange | EntryKind::ConfChangeV2 => pb::InternalRaftRequest::default(),

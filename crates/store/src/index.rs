@@ -1,13 +1,13 @@
 //! The in-memory index from each key to its revisions, with constant-time access to a key's latest revision.
 
-use crate::key_history::History;
-use crate::tree::{Strings, Tree, Weigh};
+use crate::key_history::KeyHistory;
+use crate::tree::{Strings, Tree, Weighted};
 use api::pb::mvccpb::KeyValue;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
 /// Cost of modifying a key during index compaction, relative to scanning one. A modification copies a path through the tree.
-const LOOKS_PER_CHANGE: usize = 32;
+const SCANS_PER_CHANGE: usize = 32;
 
 /// An MVCC revision: the main revision and the sub-revision of a change within it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +35,7 @@ impl Item {
 
 /// An ordered map from each key to its revision history.
 #[derive(Clone, Debug, Default)]
-pub struct KeyIndex(Tree<Strings, History>);
+pub struct KeyIndex(Tree<Strings, KeyHistory>);
 
 /// A batch of revisions to load into the index. They are inserted in key order, so that adjacent keys share a tree traversal.
 #[derive(Debug, Default)]
@@ -87,7 +87,7 @@ impl Span<'_> {
 }
 
 impl KeyIndex {
-    pub fn get(&self, key: &[u8]) -> Option<&History> {
+    pub fn get(&self, key: &[u8]) -> Option<&KeyHistory> {
         self.0.get(key)
     }
 
@@ -124,12 +124,12 @@ impl KeyIndex {
     }
 
     /// Drops the index one leaf at a time, calling `step` after each leaf that is freed.
-    pub fn dismantle(self, step: &dyn Fn()) {
-        self.0.dismantle(step);
+    pub fn drop_incrementally(self, step: &dyn Fn()) {
+        self.0.drop_incrementally(step);
     }
 
     /// Iterates in ascending order over the keys in `span`, including deleted ones.
-    pub fn all<'a>(&'a self, span: Span<'a>) -> impl Iterator<Item = (&'a [u8], &'a History)> + 'a {
+    pub fn all<'a>(&'a self, span: Span<'a>) -> impl Iterator<Item = (&'a [u8], &'a KeyHistory)> + 'a {
         // Look up a single key directly, to avoid allocating an iterator stack.
         let one = span.is_point().then(|| Some((span.key.as_ref(), self.get(span.key)?))).flatten();
         let many = (!span.is_point()).then(|| self.0.range_from(span.key));
@@ -140,7 +140,7 @@ impl KeyIndex {
     /// Counts the keys in `span` that exist at the latest revision, in O(log n).
     pub fn count(&self, span: Span<'_>) -> usize {
         if span.is_point() {
-            return self.get(span.key).map_or(0, Weigh::weight);
+            return self.get(span.key).map_or(0, Weighted::weight);
         }
         if !span.open_ended() && span.end <= span.key {
             return 0;
@@ -150,15 +150,15 @@ impl KeyIndex {
     }
 
     /// Compacts part of the index, starting at key `from`. Scans at most `max` keys, fewer if they need changes, and removes at most `max` revision chunks. Adds the surviving revisions to `kept`. Returns the key to resume at, or `None` when finished.
-    pub fn compact(&mut self, main: i64, from: &Bytes, max: usize, kept: &mut Kept) -> Option<Bytes> {
+    pub fn compact(&mut self, main: i64, from: &Bytes, max: usize, kept: &mut KeepSet) -> Option<Bytes> {
         let (mut old, mut next) = (Vec::new(), None);
         for (n, (key, history)) in self.0.range_from(from).enumerate() {
-            if n + old.len() * LOOKS_PER_CHANGE >= max {
+            if n + old.len() * SCANS_PER_CHANGE >= max {
                 next = Some(Bytes::copy_from_slice(key));
                 break;
             }
             history.kept(main).into_iter().for_each(|rev| kept.insert(rev));
-            if history.has_old(main) {
+            if history.needs_compaction(main) {
                 old.push(Bytes::copy_from_slice(key));
             }
         }
@@ -167,7 +167,7 @@ impl KeyIndex {
             if !self.0.update(&key, |slot| slot.as_mut().is_none_or(|h| h.compact(main, &mut budget))) {
                 return Some(key);
             }
-            if self.get(&key).is_some_and(|h| h.is_gone(main)) {
+            if self.get(&key).is_some_and(|h| h.is_fully_compacted(main)) {
                 self.0.remove(&key);
             }
         }
@@ -177,11 +177,11 @@ impl KeyIndex {
 
 /// A sparse bitmap of the revisions at or below the compaction revision whose records must be kept.
 #[derive(Debug, Default)]
-pub struct Kept(BTreeMap<(i64, Option<i64>), u64>);
+pub struct KeepSet(BTreeMap<(i64, Option<i64>), u64>);
 
-impl Kept {
+impl KeepSet {
     /// Returns the word key and bit mask for a revision. One word covers sub-revision 0 of 64 main revisions, or 64 sub-revisions of one main revision, because a single delete can have a million.
-    fn place(rev: Rev) -> ((i64, Option<i64>), u64) {
+    fn locate(rev: Rev) -> ((i64, Option<i64>), u64) {
         match rev.sub {
             0 => ((rev.main.div_euclid(64), None), 1 << rev.main.rem_euclid(64)),
             sub => ((rev.main, Some(sub.div_euclid(64))), 1 << sub.rem_euclid(64)),
@@ -189,12 +189,12 @@ impl Kept {
     }
 
     fn insert(&mut self, rev: Rev) {
-        let (word, bit) = Kept::place(rev);
+        let (word, bit) = KeepSet::locate(rev);
         *self.0.entry(word).or_default() |= bit;
     }
 
-    pub fn holds(&self, rev: Rev) -> bool {
-        let (word, bit) = Kept::place(rev);
+    pub fn contains(&self, rev: Rev) -> bool {
+        let (word, bit) = KeepSet::locate(rev);
         self.0.get(&word).is_some_and(|bits| bits & bit != 0)
     }
 
@@ -204,9 +204,9 @@ impl Kept {
     }
 }
 
-fn extend(slot: &mut Option<History>, item: Item) {
+fn extend(slot: &mut Option<KeyHistory>, item: Item) {
     match slot {
         Some(history) => history.push(item),
-        None => *slot = Some(History::new(item)),
+        None => *slot = Some(KeyHistory::new(item)),
     }
 }

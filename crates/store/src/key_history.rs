@@ -10,7 +10,7 @@
 
 use crate::index::{Item, Rev};
 use crate::packed::{self, Packed};
-use crate::tree::{Tree, Weigh};
+use crate::tree::{Tree, Weighted};
 use std::sync::Arc;
 
 /// Size in bytes at which the tail becomes a chunk, about 30 revisions. It is small because a lookup decodes half a chunk on average, and each put decodes the whole tail.
@@ -18,11 +18,11 @@ const CHUNK: usize = 128;
 
 type Chunk = Arc<[u8]>;
 
-impl Weigh for Chunk {}
+impl Weighted for Chunk {}
 
 /// The revisions of one key, where `version` 0 marks a tombstone. Its weight in the index is 1 if the key currently exists, and 0 otherwise.
 #[derive(Clone, Debug, Default)]
-pub struct History {
+pub struct KeyHistory {
     pub last: Item,
     older: Option<Arc<Older>>,
 }
@@ -34,15 +34,15 @@ struct Older {
     tail: Packed,
 }
 
-impl Weigh for History {
+impl Weighted for KeyHistory {
     fn weight(&self) -> usize {
         usize::from(self.last.version > 0)
     }
 }
 
-impl History {
-    pub fn new(last: Item) -> History {
-        History { last, older: None }
+impl KeyHistory {
+    pub fn new(last: Item) -> KeyHistory {
+        KeyHistory { last, older: None }
     }
 
     pub fn push(&mut self, item: Item) {
@@ -87,12 +87,12 @@ impl History {
     }
 
     /// Returns whether a compaction at `main` would remove any revision.
-    pub fn has_old(&self, main: i64) -> bool {
+    pub fn needs_compaction(&self, main: i64) -> bool {
         self.first().rev < self.first_kept(main)
     }
 
     /// Returns whether a compaction at `main` would remove all revisions of the key.
-    pub fn is_gone(&self, main: i64) -> bool {
+    pub fn is_fully_compacted(&self, main: i64) -> bool {
         self.last.rev < self.first_kept(main)
     }
 
@@ -101,7 +101,7 @@ impl History {
         let first_kept = self.first_kept(main);
         let Some(older) = &mut self.older else { return true };
         let older = Arc::make_mut(older);
-        let done = older.take_off(first_kept, budget);
+        let done = older.remove_before(first_kept, budget);
         if older.is_empty() {
             self.older = None;
         }
@@ -167,7 +167,7 @@ impl Older {
         self.chunks.is_none() && self.tail.is_empty()
     }
 
-    fn take_off(&mut self, first_kept: Rev, budget: &mut usize) -> bool {
+    fn remove_before(&mut self, first_kept: Rev, budget: &mut usize) -> bool {
         while let Some(chunk) = self.first_chunk().cloned()
             && let Some(first) = packed::items(&chunk).next().filter(|first| first.rev < first_kept)
         {
@@ -176,9 +176,9 @@ impl Older {
             }
             *budget -= 1;
             self.remove(first.rev);
-            self.add(from(first_kept, &chunk).as_slice().into());
+            self.add(repack_from(first_kept, &chunk).as_slice().into());
         }
-        self.tail = from(first_kept, &self.tail);
+        self.tail = repack_from(first_kept, &self.tail);
         true
     }
 
@@ -191,7 +191,7 @@ impl Older {
 }
 
 /// Repacks the revisions at or above `first_kept`.
-fn from(first_kept: Rev, revisions: &[u8]) -> Packed {
+fn repack_from(first_kept: Rev, revisions: &[u8]) -> Packed {
     let mut kept = Packed::new();
     let mut last = Item::default();
     for item in packed::items(revisions).filter(|item| item.rev >= first_kept) {
@@ -210,8 +210,8 @@ mod tests {
         Item { rev: Rev { main, sub }, created: 1, version }
     }
 
-    fn history(revisions: i64) -> History {
-        let mut history = History::new(item(1, 0, 1));
+    fn history(revisions: i64) -> KeyHistory {
+        let mut history = KeyHistory::new(item(1, 0, 1));
         (2..=revisions).for_each(|n| history.push(item(n, 0, n)));
         history
     }
@@ -223,7 +223,7 @@ mod tests {
         items.iter().filter(|i| i.rev.main > main || Some(*i) == stays).copied().collect()
     }
 
-    fn items(history: &History) -> Vec<Item> {
+    fn items(history: &KeyHistory) -> Vec<Item> {
         let older = history.older.as_deref();
         let chunks = older.and_then(|o| o.chunks.as_ref()).into_iter().flat_map(|c| c.iter());
         let chunked = chunks.flat_map(|(_, chunk)| packed::items(chunk));
@@ -231,13 +231,13 @@ mod tests {
     }
 
     #[test]
-    fn a_history_of_millions_is_dropped_on_a_small_stack() {
+    fn dropping_long_history_does_not_overflow_stack() {
         let thread = std::thread::Builder::new().stack_size(64 << 10);
         thread.spawn(|| drop(history(5_000_000))).unwrap().join().unwrap();
     }
 
     #[test]
-    fn looking_up_any_revision_of_a_hot_key_takes_a_few_steps() {
+    fn revision_lookup_is_logarithmic() {
         let history = history(300_000);
         for main in [1, 33, 150_000, 299_999] {
             let before = floor_steps();
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_takes_off_at_most_its_budget_at_once() {
+    fn compaction_step_respects_budget() {
         let mut history = history(100_000);
         let chunks = history.older.as_ref().and_then(|older| older.chunks.as_ref()).unwrap();
         let old = chunks.iter().filter(|(first, _)| first.main < 99_000).count();
@@ -267,12 +267,12 @@ mod tests {
             }
         }
         assert_eq!(rounds, old.div_ceil(10));
-        assert!(!history.has_old(99_000) && !history.is_gone(99_000));
+        assert!(!history.needs_compaction(99_000) && !history.is_fully_compacted(99_000));
         assert_eq!(items(&history).first().unwrap().rev.main, 99_000);
     }
 
     #[test]
-    fn it_keeps_what_a_list_would_keep() {
+    fn history_matches_list_model() {
         let mut random = 88_172_645_463_325_252_u64;
         let mut draw = |n: u64| {
             random ^= random << 13;
@@ -282,7 +282,7 @@ mod tests {
         };
         for _ in 0..300 {
             let mut list = vec![item(1, 0, 1)];
-            let mut history = History::new(list[0]);
+            let mut history = KeyHistory::new(list[0]);
             let mut rev = Rev { main: 1, sub: 0 };
             for _ in 0..draw(400) {
                 rev = match draw(4) {
@@ -302,11 +302,11 @@ mod tests {
             }
             let main = draw(rev.main as u64 + 2);
             let kept = naive(&list, main);
-            assert_eq!(history.has_old(main), kept.len() < list.len());
+            assert_eq!(history.needs_compaction(main), kept.len() < list.len());
             assert_eq!(history.kept(main), kept.iter().map(|i| i.rev).find(|rev| rev.main <= main));
             let published = history.clone();
             while !history.compact(main, &mut 1) {}
-            assert_eq!(history.is_gone(main), kept.is_empty());
+            assert_eq!(history.is_fully_compacted(main), kept.is_empty());
             if !kept.is_empty() {
                 assert_eq!(items(&history), kept);
             }

@@ -30,7 +30,7 @@ pub enum Renewal {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Clock {
+struct LeaseState {
     ttl: i64,
     /// Remaining TTL in seconds from the last applied lease checkpoint, or 0 if there is none.
     remaining: i64,
@@ -47,7 +47,7 @@ struct Clock {
 #[derive(Debug)]
 pub struct Lessor {
     checkpoint_ms: Option<u64>,
-    leases: BTreeMap<i64, Clock>,
+    leases: BTreeMap<i64, LeaseState>,
     due: Wheel<i64>,
     checkpoints: Wheel<i64>,
     primary: bool,
@@ -72,8 +72,8 @@ impl Lessor {
     /// Adds a lease that was loaded from the backend.
     pub fn restore(&mut self, id: i64, ttl: i64, remaining: i64) {
         self.revoke(id);
-        let clock = Clock { ttl, remaining, checkpointing: false, expires_ms: None, due: None, checkpoint: None };
-        self.leases.insert(id, clock);
+        let lease = LeaseState { ttl, remaining, checkpointing: false, expires_ms: None, due: None, checkpoint: None };
+        self.leases.insert(id, lease);
     }
 
     /// Adds a newly granted lease with a TTL of `ttl` seconds.
@@ -85,18 +85,18 @@ impl Lessor {
     }
 
     fn set_deadline(&mut self, id: i64, now_ms: u64, expires_ms: u64) {
-        let Some(clock) = self.leases.get_mut(&id) else { return };
-        clock.expires_ms = Some(expires_ms);
-        set(&mut self.due, &mut clock.due, id, Some(expires_ms));
+        let Some(lease) = self.leases.get_mut(&id) else { return };
+        lease.expires_ms = Some(expires_ms);
+        set_timer(&mut self.due, &mut lease.due, id, Some(expires_ms));
         let checkpoint_ms = self.checkpoint_ms.map(|every| now_ms + every).filter(|at| expires_ms > *at);
-        set(&mut self.checkpoints, &mut clock.checkpoint, id, checkpoint_ms);
+        set_timer(&mut self.checkpoints, &mut lease.checkpoint, id, checkpoint_ms);
     }
 
     /// Removes a lease. Does nothing if the lease is unknown.
     pub fn revoke(&mut self, id: i64) {
-        if let Some(mut clock) = self.leases.remove(&id) {
-            set(&mut self.due, &mut clock.due, id, None);
-            set(&mut self.checkpoints, &mut clock.checkpoint, id, None);
+        if let Some(mut lease) = self.leases.remove(&id) {
+            set_timer(&mut self.due, &mut lease.due, id, None);
+            set_timer(&mut self.checkpoints, &mut lease.checkpoint, id, None);
         }
     }
 
@@ -105,21 +105,21 @@ impl Lessor {
         if !self.primary {
             return Renewal::NotPrimary;
         }
-        let Some(clock) = self.leases.get_mut(&id) else { return Renewal::Unknown };
-        if clock.expires_ms.is_some_and(|at| at <= now_ms) {
+        let Some(lease) = self.leases.get_mut(&id) else { return Renewal::Unknown };
+        if lease.expires_ms.is_some_and(|at| at <= now_ms) {
             return Renewal::Expired;
         }
         // The checkpoint must be cleared, or the next leader would grant only the checkpointed remaining TTL.
-        let clear_checkpoint = clock.remaining > 0 || clock.checkpointing;
-        let ttl = clock.ttl;
+        let clear_checkpoint = lease.remaining > 0 || lease.checkpointing;
+        let ttl = lease.ttl;
         self.set_deadline(id, now_ms, now_ms.saturating_add(millis(ttl)));
         Renewal::Renewed { ttl, clear_checkpoint }
     }
 
     /// Records an applied lease checkpoint with `remaining` seconds.
     pub fn checkpointed(&mut self, id: i64, remaining: i64) {
-        if let Some(clock) = self.leases.get_mut(&id) {
-            (clock.remaining, clock.checkpointing) = (remaining, false);
+        if let Some(lease) = self.leases.get_mut(&id) {
+            (lease.remaining, lease.checkpointing) = (remaining, false);
         }
     }
 
@@ -130,8 +130,8 @@ impl Lessor {
             .leases
             .iter()
             .map(|(id, c)| (if c.remaining > 0 { c.remaining } else { c.ttl }, *id))
-            .map(|(left, id)| (if failpoint::mutant!("leaseExpiresAtElection") { 0 } else { left }, id))
-            .map(|(left, id)| ((now_ms + extend_ms).saturating_add(millis(left)), id))
+            .map(|(remaining, id)| (if failpoint::mutant!("leaseExpiresAtElection") { 0 } else { remaining }, id))
+            .map(|(remaining, id)| ((now_ms + extend_ms).saturating_add(millis(remaining)), id))
             .collect();
         deadlines.sort_unstable();
         if deadlines.len() >= SPREAD_ABOVE {
@@ -152,18 +152,18 @@ impl Lessor {
         self.primary = false;
         self.due.clear();
         self.checkpoints.clear();
-        for clock in self.leases.values_mut() {
-            (clock.expires_ms, clock.due, clock.checkpoint) = (None, None, None);
-            clock.checkpointing = false;
+        for lease in self.leases.values_mut() {
+            (lease.expires_ms, lease.due, lease.checkpoint) = (None, None, None);
+            lease.checkpointing = false;
         }
     }
 
     /// Returns the remaining TTL in whole seconds, or `None` for an unknown lease. It can be zero or negative just before revocation.
     pub fn time_to_live(&self, id: i64, now_ms: u64) -> Option<i64> {
-        let clock = self.leases.get(&id)?;
-        Some(match clock.expires_ms {
+        let lease = self.leases.get(&id)?;
+        Some(match lease.expires_ms {
             Some(at) => (at as i64 - now_ms as i64) / 1000,
-            None => clock.ttl,
+            None => lease.ttl,
         })
     }
 
@@ -178,8 +178,8 @@ impl Lessor {
     pub fn expired(&mut self, now_ms: u64, limit: usize) -> Vec<i64> {
         let found = self.due.pop(now_ms, limit);
         for (_, id) in &found {
-            if let Some(clock) = self.leases.get_mut(id) {
-                clock.due = Some(self.due.insert(now_ms + RETRY_MS, *id));
+            if let Some(lease) = self.leases.get_mut(id) {
+                lease.due = Some(self.due.insert(now_ms + RETRY_MS, *id));
             }
         }
         found.into_iter().map(|(_, id)| id).collect()
@@ -187,7 +187,7 @@ impl Lessor {
 
     /// Returns whether the lease has expired. [`Lessor::time_to_live`] cannot show this, because it already returns 0 during the last second.
     pub fn is_expired(&self, id: i64, now_ms: u64) -> bool {
-        self.leases.get(&id).and_then(|clock| clock.expires_ms).is_some_and(|at| at <= now_ms)
+        self.leases.get(&id).and_then(|lease| lease.expires_ms).is_some_and(|at| at <= now_ms)
     }
 
     /// Returns the leases that are due for a checkpoint, each with its remaining TTL in seconds.
@@ -195,11 +195,11 @@ impl Lessor {
         let Some(every_ms) = self.checkpoint_ms else { return Vec::new() };
         let mut due = Vec::new();
         for (_, id) in self.checkpoints.pop(now_ms, usize::MAX) {
-            let Some(clock) = self.leases.get_mut(&id) else { continue };
-            let left = clock.expires_ms.unwrap_or(now_ms).saturating_sub(now_ms);
-            clock.checkpoint = (left > every_ms).then(|| self.checkpoints.insert(now_ms + every_ms, id));
-            clock.checkpointing = true;
-            due.push((id, left.div_ceil(1000) as i64));
+            let Some(lease) = self.leases.get_mut(&id) else { continue };
+            let remaining = lease.expires_ms.unwrap_or(now_ms).saturating_sub(now_ms);
+            lease.checkpoint = (remaining > every_ms).then(|| self.checkpoints.insert(now_ms + every_ms, id));
+            lease.checkpointing = true;
+            due.push((id, remaining.div_ceil(1000) as i64));
         }
         due
     }
@@ -211,7 +211,7 @@ impl Lessor {
 }
 
 /// Starts, reschedules or cancels one timer of a lease.
-fn set(wheel: &mut Wheel<i64>, timer: &mut Option<Timer>, id: i64, at_ms: Option<u64>) {
+fn set_timer(wheel: &mut Wheel<i64>, timer: &mut Option<Timer>, id: i64, at_ms: Option<u64>) {
     match (*timer, at_ms) {
         (None, None) => {}
         (Some(t), Some(at)) if wheel.rearm(t, at) => {}
@@ -229,7 +229,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_lease_expires_only_at_a_primary_and_is_reported_again_after_a_pause() {
+    fn lease_expires_only_on_primary_and_is_reported_until_revoked() {
         let mut l = Lessor::new(Some(CHECKPOINT_MS));
         l.grant(1, 2, 0);
         assert!(l.expired(10_000, 9).is_empty());
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_gives_a_full_ttl_and_a_demotion_eternity() {
+    fn renew_resets_ttl_and_demote_stops_expiration() {
         let mut l = Lessor::new(Some(CHECKPOINT_MS));
         l.promote(0, 0);
         l.grant(7, 10, 0);
@@ -258,7 +258,7 @@ mod tests {
 
     /// Without clearing the checkpoint, the next leader would restore the TTL that remained before the renewal.
     #[test]
-    fn a_renewal_clears_a_checkpoint_that_is_under_way_too() {
+    fn renew_clears_in_flight_checkpoint() {
         let mut l = Lessor::new(Some(1_000));
         l.promote(0, 0);
         l.grant(7, 10, 0);
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thousand_leases_do_not_expire_at_once_after_an_election() {
+    fn promote_spreads_out_expirations() {
         let mut l = Lessor::new(Some(CHECKPOINT_MS));
         (0..2_000).for_each(|id| l.grant(id, 5, 0));
         l.promote(0, 1_000);
@@ -295,14 +295,14 @@ mod tests {
 
     /// Reference model of a lease, with plain deadlines instead of timers.
     #[derive(Default)]
-    struct Plain {
+    struct ModelLease {
         ttl: i64,
         due: u64,
         expires: u64,
         checkpoint: Option<u64>,
     }
 
-    impl Plain {
+    impl ModelLease {
         fn set(&mut self, now: u64) {
             self.expires = now + millis(self.ttl);
             self.due = self.expires;
@@ -311,7 +311,7 @@ mod tests {
     }
 
     /// Returns up to `limit` leases whose deadline, selected by `at`, has passed, in deadline order.
-    fn due(model: &BTreeMap<i64, Plain>, now: u64, limit: usize, at: impl Fn(&Plain) -> Option<u64>) -> Vec<i64> {
+    fn due(model: &BTreeMap<i64, ModelLease>, now: u64, limit: usize, at: impl Fn(&ModelLease) -> Option<u64>) -> Vec<i64> {
         let mut due: Vec<_> = model.iter().filter_map(|(id, p)| Some((at(p)?, *id))).collect();
         due.retain(|(at, _)| *at <= now);
         due.sort_unstable();
@@ -322,17 +322,17 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(300) })]
 
         #[test]
-        fn leases_end_in_order_of_deadline_and_id(steps in prop::collection::vec((0..7_u8, 0..12_i64, 0..2_000_u64), 1..150)) {
+        fn leases_expire_in_deadline_and_id_order(steps in prop::collection::vec((0..7_u8, 0..12_i64, 0..2_000_u64), 1..150)) {
             let mut lessor = Lessor::new(Some(CHECKPOINT_MS));
             lessor.promote(0, 0);
-            let mut model: BTreeMap<i64, Plain> = BTreeMap::new();
+            let mut model: BTreeMap<i64, ModelLease> = BTreeMap::new();
             let mut now = 0;
             for (step, id, n) in steps {
                 match step {
                     0 if !model.contains_key(&id) => {
                         let ttl = n as i64 % 900 + 1;
                         lessor.grant(id, ttl, now);
-                        model.entry(id).or_insert(Plain { ttl, ..Plain::default() }).set(now);
+                        model.entry(id).or_insert(ModelLease { ttl, ..ModelLease::default() }).set(now);
                     }
                     1 => {
                         let renewed = matches!(lessor.renew(id, now), Renewal::Renewed { .. });

@@ -49,9 +49,9 @@ impl Store {
     /// Logs a valid membership change with Go etcd's messages. Call it before the change is applied.
     pub(crate) fn log_member_change(&self, change: &ConfChange, context: &ChangeContext) {
         let [cluster_id, local_member_id, id] =
-            [self.s.identity.0, self.s.identity.1, change.node_id].map(|id| format!("{id:x}"));
+            [self.state.identity.0, self.state.identity.1, change.node_id].map(|id| format!("{id:x}"));
         let urls = |member: &Member| member.peer_urls.clone().unwrap_or_default();
-        let before = self.s.members.get(&change.node_id).cloned().unwrap_or_default();
+        let before = self.state.members.get(&change.node_id).cloned().unwrap_or_default();
         match change.kind {
             ConfChangeKind::AddNode if context.is_promote => {
                 tracing::info!(cluster_id, local_member_id, promoted_member_id = id, "promote member");
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_have_the_bytes_go_writes() {
+    fn member_json_matches_go() {
         let m = Member { id: 1 << 60, peer_urls: Some(vec!["http://a:1".into()]), ..Member::default() };
         assert_eq!(m.json(), r#"{"id":1152921504606846976,"peerURLs":["http://a:1"]}"#);
         let full = Member { name: "a<b".into(), client_urls: Some(vec!["u".into()]), is_learner: true, ..m };

@@ -11,52 +11,52 @@ use smallvec::SmallVec;
 
 /// Describes how an item's create revision and version derive from the previous item.
 #[derive(Clone, Copy)]
-enum How {
+enum Tag {
     /// An update: the same create revision and the next version.
     Next = 0,
     /// The key was created at this revision, with version 1.
-    Born = 1,
+    Created = 1,
     Tombstone = 2,
     /// Both values are stored explicitly, as for the first item left by a compaction.
     Other = 3,
 }
 
 /// Escape value of the 6-bit `sub` field. Sub-revisions of 63 or more follow as a varint.
-const LARGE: i64 = 63;
+const SUB_ESCAPE: i64 = 63;
 /// Maximum encoded size of one item, in bytes.
-const LONGEST: usize = 1 + 4 * 10;
+const ENCODED_LEN_MAX: usize = 1 + 4 * 10;
 
 /// A buffer of packed revisions. For most keys it fits inline and needs no heap allocation.
 pub type Packed = SmallVec<[u8; 16]>;
 
-impl How {
-    fn of(last: &Item, item: &Item) -> How {
+impl Tag {
+    fn of(last: &Item, item: &Item) -> Tag {
         match (item.created, item.version) {
-            (0, 0) => How::Tombstone,
-            (created, 1) if created == item.rev.main => How::Born,
-            life if life == (last.created, last.version.wrapping_add(1)) => How::Next,
-            _ => How::Other,
+            (0, 0) => Tag::Tombstone,
+            (created, 1) if created == item.rev.main => Tag::Created,
+            fields if fields == (last.created, last.version.wrapping_add(1)) => Tag::Next,
+            _ => Tag::Other,
         }
     }
 }
 
 /// Appends `item`, encoded relative to the previous item `last`. Pass `Item::default()` for the first item.
 pub fn push(bytes: &mut Packed, last: &Item, item: &Item) {
-    let mut room = [0; LONGEST];
-    let how = How::of(last, item);
-    let sub = if (0..LARGE).contains(&item.rev.sub) { item.rev.sub } else { LARGE };
-    room[0] = how as u8 | (sub as u8) << 2;
-    let mut rest = &mut room[1..];
+    let mut buf = [0; ENCODED_LEN_MAX];
+    let tag = Tag::of(last, item);
+    let sub = if (0..SUB_ESCAPE).contains(&item.rev.sub) { item.rev.sub } else { SUB_ESCAPE };
+    buf[0] = tag as u8 | (sub as u8) << 2;
+    let mut rest = &mut buf[1..];
     encode_varint(item.rev.main.wrapping_sub(last.rev.main) as u64, &mut rest);
-    if sub == LARGE {
+    if sub == SUB_ESCAPE {
         encode_varint(item.rev.sub as u64, &mut rest);
     }
-    if let How::Other = how {
+    if let Tag::Other = tag {
         encode_varint(item.created as u64, &mut rest);
         encode_varint(item.version as u64, &mut rest);
     }
-    let len = LONGEST - rest.len();
-    bytes.extend_from_slice(&room[..len]);
+    let len = ENCODED_LEN_MAX - rest.len();
+    bytes.extend_from_slice(&buf[..len]);
 }
 
 /// Iterates over the revisions that [`push`] encoded into `bytes`.
@@ -72,7 +72,7 @@ pub struct Items<'a> {
 }
 
 impl Items<'_> {
-    fn number(&mut self) -> i64 {
+    fn read_varint(&mut self) -> i64 {
         decode_varint(&mut self.bytes).expect("packed revisions are written only by `push` and must be valid") as i64
     }
 }
@@ -83,14 +83,14 @@ impl Iterator for Items<'_> {
     fn next(&mut self) -> Option<Item> {
         let (first, rest) = self.bytes.split_first()?;
         self.bytes = rest;
-        let main = self.last.rev.main.wrapping_add(self.number());
+        let main = self.last.rev.main.wrapping_add(self.read_varint());
         let sub = i64::from(first >> 2);
-        let sub = if sub == LARGE { self.number() } else { sub };
+        let sub = if sub == SUB_ESCAPE { self.read_varint() } else { sub };
         let (created, version) = match first & 3 {
             0 => (self.last.created, self.last.version.wrapping_add(1)),
             1 => (main, 1),
             2 => (0, 0),
-            _ => (self.number(), self.number()),
+            _ => (self.read_varint(), self.read_varint()),
         };
         self.last = Item { rev: Rev { main, sub }, created, version };
         Some(self.last)
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn revisions_come_back_as_they_went_in() {
+    fn revisions_round_trip() {
         let all = [
             item(7, 0, 3, 4),
             item(8, 0, 3, 5),
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_further_version_takes_a_few_bytes() {
+    fn update_takes_four_bytes() {
         let mut bytes = Packed::new();
         push(&mut bytes, &item(1_000_000, 0, 5, 70), &item(1_100_000, 0, 5, 71));
         assert_eq!(bytes.len(), 4);

@@ -5,20 +5,20 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 #[cfg(not(feature = "interleavings"))]
-type Place = arc_swap::ArcSwap<Applied>;
+type Slot = arc_swap::ArcSwap<Applied>;
 /// The interleaving tests (docs/TESTING.md) cannot instrument `ArcSwap`, so they use a mutex. A swap is then one atomic step with a scheduling point on each side.
 #[cfg(feature = "interleavings")]
-type Place = shuttle::sync::Mutex<Arc<Applied>>;
+type Slot = shuttle::sync::Mutex<Arc<Applied>>;
 
 /// The newest published state.
 #[derive(Debug)]
-pub struct Published(Place);
+pub struct Published(Slot);
 
 #[cfg(not(feature = "interleavings"))]
 impl Published {
     /// Creates a slot with an initial state.
     pub fn new(applied: Arc<Applied>) -> Published {
-        Published(Place::from(applied))
+        Published(Slot::from(applied))
     }
 
     /// Publishes a new state. The previous one stays alive as long as a reader holds it.
@@ -41,7 +41,7 @@ impl Published {
 impl Published {
     /// Creates a slot with an initial state.
     pub fn new(applied: Arc<Applied>) -> Published {
-        Published(Place::new(applied))
+        Published(Slot::new(applied))
     }
 
     /// Publishes a new state. The previous one stays alive as long as a reader holds it.

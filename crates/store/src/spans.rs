@@ -8,7 +8,7 @@ use std::ops::Bound;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum End {
     Before(Bytes),
-    Never,
+    Unbounded,
 }
 
 impl End {
@@ -16,15 +16,15 @@ impl End {
     pub fn of(key: &Bytes, range_end: &Bytes) -> End {
         match range_end.as_ref() {
             [] => End::Before([key, &[0][..]].concat().into()),
-            [0] => End::Never,
+            [0] => End::Unbounded,
             _ => End::Before(range_end.clone()),
         }
     }
 
-    fn is_behind(&self, key: &[u8]) -> bool {
+    fn is_after(&self, key: &[u8]) -> bool {
         match self {
             End::Before(end) => key < end.as_ref(),
-            End::Never => true,
+            End::Unbounded => true,
         }
     }
 }
@@ -36,13 +36,13 @@ pub struct Spans(BTreeMap<Bytes, End>);
 impl Spans {
     /// Adds a range, merging it with overlapping or adjacent ones. Ignores an empty or inverted range.
     pub fn add(&mut self, mut begin: Bytes, mut end: End) {
-        if !end.is_behind(&begin) {
+        if !end.is_after(&begin) {
             return;
         }
-        if let Some((before, its_end)) = self.up_to(&begin)
-            && *its_end >= End::Before(begin.clone())
+        if let Some((prev_begin, prev_end)) = self.floor(&begin)
+            && *prev_end >= End::Before(begin.clone())
         {
-            begin = before.clone();
+            begin = prev_begin.clone();
         }
         while let Some((next, _)) = self.0.range::<[u8], _>((Bound::Included(begin.as_ref()), Bound::Unbounded)).next()
             && End::Before(next.clone()) <= end
@@ -62,22 +62,22 @@ impl Spans {
     }
 
     /// Returns whether any range contains one of `keys`. Iterates over the smaller of the two sets.
-    pub fn meet(&self, keys: &BTreeSet<Bytes>) -> bool {
+    pub fn contains_any(&self, keys: &BTreeSet<Bytes>) -> bool {
         if keys.len() < self.0.len() {
             return keys.iter().any(|key| self.contains(key));
         }
         self.0.iter().any(|(begin, end)| {
             let next = keys.range::<[u8], _>((Bound::Included(begin.as_ref()), Bound::Unbounded)).next();
-            next.is_some_and(|key| end.is_behind(key))
+            next.is_some_and(|key| end.is_after(key))
         })
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
-        self.up_to(key).is_some_and(|(_, end)| end.is_behind(key))
+        self.floor(key).is_some_and(|(_, end)| end.is_after(key))
     }
 
     /// Returns the last range that starts at or before `key`.
-    fn up_to(&self, key: &[u8]) -> Option<(&Bytes, &End)> {
+    fn floor(&self, key: &[u8]) -> Option<(&Bytes, &End)> {
         self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
     }
 }
@@ -88,7 +88,7 @@ mod tests {
 
     /// Compares the merged set with a linear scan for every combination of three ranges over a few keys.
     #[test]
-    fn spans_hold_what_each_of_them_holds() {
+    fn merged_spans_equal_union_of_inputs() {
         let keys: Vec<Bytes> = ["a", "a\0", "b", "c", "d"].map(Bytes::from).to_vec();
         let mut all = Vec::new();
         for key in &keys {
@@ -101,7 +101,7 @@ mod tests {
                     let mut spans = Spans::default();
                     [a, b, c].iter().for_each(|(begin, end)| spans.add(begin.clone(), end.clone()));
                     for key in &keys {
-                        let is_in = |(begin, end): &(Bytes, End)| key >= begin && end.is_behind(key);
+                        let is_in = |(begin, end): &(Bytes, End)| key >= begin && end.is_after(key);
                         assert_eq!(
                             spans.contains(key),
                             [a, b, c].into_iter().any(is_in),
@@ -110,16 +110,16 @@ mod tests {
                     }
                     // Test `contains_any` with both large and single-key sets, to cover both of its strategies.
                     let outside: BTreeSet<Bytes> = keys.iter().filter(|key| !spans.contains(key)).cloned().collect();
-                    assert!(!spans.meet(&outside), "{outside:?} in {a:?} {b:?} {c:?}");
+                    assert!(!spans.contains_any(&outside), "{outside:?} in {a:?} {b:?} {c:?}");
                     for key in keys.iter().filter(|key| spans.contains(key)) {
                         let with_one = outside.iter().chain([key]).cloned().collect();
                         assert!(
-                            spans.meet(&with_one) && spans.meet(&[key.clone()].into()),
+                            spans.contains_any(&with_one) && spans.contains_any(&[key.clone()].into()),
                             "{key:?} in {a:?} {b:?} {c:?}"
                         );
                     }
-                    let apart = |pair: &[(&Bytes, &End)]| *pair[0].1 < End::Before(pair[1].0.clone());
-                    assert!(spans.0.iter().collect::<Vec<_>>().windows(2).all(apart), "{spans:?}");
+                    let is_disjoint = |pair: &[(&Bytes, &End)]| *pair[0].1 < End::Before(pair[1].0.clone());
+                    assert!(spans.0.iter().collect::<Vec<_>>().windows(2).all(is_disjoint), "{spans:?}");
                 }
             }
         }

@@ -8,7 +8,7 @@
 
 use crate::applied::Applied;
 use crate::backend::{Backend, Layer, Record};
-use crate::compaction::{Compaction, Sweep, SweepLimit, Swept};
+use crate::compaction::{Compaction, Sweep, SweepLimit, SweepResult};
 use crate::counts::Counts;
 use crate::index::{Batch, Item, KeyIndex, Rev};
 use crate::members::{ConfStateJson, Downgrade, Member};
@@ -16,7 +16,7 @@ use crate::tree::{Strings, Tree};
 use crate::{Change, Error, Event, schema};
 use api::pb::{etcdserverpb as pb, leasepb};
 use api::raft::ConfState;
-use bolt::{Db, Fill, Pace};
+use bolt::{Db, Fill, YieldHook};
 use bytes::Bytes;
 use disk::SharedDisk;
 use prost::Message as _;
@@ -45,7 +45,7 @@ pub struct Options {
 
 /// The replicated state machine: keys, leases, auth, alarms and membership.
 pub struct Store {
-    pub(crate) s: Applied,
+    pub(crate) state: Applied,
     /// Maps each key that has a lease to the lease ID. See `attached.rs`.
     pub(crate) attached: Tree<Strings, i64>,
     pub(crate) options: Options,
@@ -56,7 +56,7 @@ pub struct Store {
     pub(crate) capture_prev: bool,
     /// Whether a client on this member is waiting for the response to the current entry.
     pub(crate) is_awaited: bool,
-    pub(crate) half: Option<crate::apply::Half>,
+    pub(crate) partial: Option<crate::apply::PartialApply>,
     pub(crate) counts: Counts,
     pub(crate) compaction: Option<Compaction>,
     /// Revision of the queued compaction. Only the latest request is kept, because it covers the earlier ones.
@@ -87,7 +87,7 @@ impl FileSize {
 ///
 /// # Errors
 /// Fails if the database cannot be opened or read.
-pub fn stored_index(disk: SharedDisk, path: &Path) -> Result<u64, Error> {
+pub fn read_consistent_index(disk: SharedDisk, path: &Path) -> Result<u64, Error> {
     let options = bolt::Options { read_only: true, unlocked: true, ..bolt::Options::default() };
     let stored = bolt::Db::open(disk, path, options)?.view().get(schema::META.as_bytes(), schema::CONSISTENT_INDEX)?;
     Ok(stored.and_then(|bytes| bytes.as_ref().try_into().ok()).map_or(0, u64::from_be_bytes))
@@ -108,7 +108,7 @@ impl Store {
     }
 
     /// Loads a second, read-only store from the same file for verification. This store keeps the file lock.
-    pub(crate) fn read_again(&self) -> Result<Store, Error> {
+    pub(crate) fn reopen_read_only(&self) -> Result<Store, Error> {
         let options = bolt::Options { read_only: true, unlocked: true, ..bolt_options(&self.options) };
         let db = Db::open(self.disk.clone(), &self.path, options)?;
         Store::read(self.disk.clone(), &self.path, self.options.clone(), db)
@@ -116,7 +116,7 @@ impl Store {
 
     fn read(disk: SharedDisk, path: &Path, options: Options, db: Db) -> Result<Store, Error> {
         let backend = Backend { active: Layer::default(), frozen: Layer::default(), view: db.view() };
-        let s = Applied {
+        let state = Applied {
             index: 0,
             term: 0,
             revision: 1,
@@ -137,7 +137,7 @@ impl Store {
         };
         let file = FileSize::of(&db);
         let mut store = Store {
-            s,
+            state,
             attached: Tree::default(),
             options,
             db,
@@ -146,7 +146,7 @@ impl Store {
             changes: Vec::new(),
             capture_prev: false,
             is_awaited: true,
-            half: None,
+            partial: None,
             counts: Counts::default(),
             compaction: None,
             next_compaction: None,
@@ -155,45 +155,45 @@ impl Store {
             frozen_index: 0,
             file,
         };
-        store.restore_small()?;
+        store.restore_metadata()?;
         store.restore_keys()?;
         Ok(store)
     }
 
-    fn restore_small(&mut self) -> Result<(), Error> {
-        let b = self.s.backend.clone();
+    fn restore_metadata(&mut self) -> Result<(), Error> {
+        let b = self.state.backend.clone();
         let number =
             |v: Option<Bytes>| v.and_then(|v| Some(u64::from_be_bytes(v.as_ref().try_into().ok()?))).unwrap_or(0);
         let text = |v: Option<Bytes>| v.and_then(|v| Some(Arc::from(std::str::from_utf8(&v).ok()?)));
-        self.s.index = number(b.get(schema::META, schema::CONSISTENT_INDEX)?);
-        self.frozen_index = self.s.index;
-        self.s.term = number(b.get(schema::META, schema::TERM)?);
-        self.s.storage_version = text(b.get(schema::META, schema::STORAGE_VERSION)?);
-        self.s.cluster_version = text(b.get(schema::CLUSTER, schema::CLUSTER_VERSION)?);
+        self.state.index = number(b.get(schema::META, schema::CONSISTENT_INDEX)?);
+        self.frozen_index = self.state.index;
+        self.state.term = number(b.get(schema::META, schema::TERM)?);
+        self.state.storage_version = text(b.get(schema::META, schema::STORAGE_VERSION)?);
+        self.state.cluster_version = text(b.get(schema::CLUSTER, schema::CLUSTER_VERSION)?);
         self.check_versions()?;
         self.restore_auth()?;
         if let Some(json) = b.get(schema::CLUSTER, schema::DOWNGRADE)? {
-            self.s.downgrade = Arc::new(json_value::<Downgrade>("cluster/downgrade", &json)?);
+            self.state.downgrade = Arc::new(json_value::<Downgrade>("cluster/downgrade", &json)?);
         }
         for (key, _) in b.pairs(schema::ALARM)? {
-            let alarm = pb::AlarmMember::decode(key).map_err(|e| bad("alarm", &e))?;
-            Arc::make_mut(&mut self.s.alarms).insert((alarm.member_id, alarm.alarm));
+            let alarm = pb::AlarmMember::decode(key).map_err(|e| decode_error("alarm", &e))?;
+            Arc::make_mut(&mut self.state.alarms).insert((alarm.member_id, alarm.alarm));
         }
         for (_, value) in b.pairs(schema::MEMBERS)? {
             let member: Member = json_value("members", &value)?;
-            Arc::make_mut(&mut self.s.members).insert(member.id, member);
+            Arc::make_mut(&mut self.state.members).insert(member.id, member);
         }
         for (key, _) in b.pairs(schema::MEMBERS_REMOVED)? {
             let id = std::str::from_utf8(&key).ok().and_then(|k| u64::from_str_radix(k, 16).ok());
-            Arc::make_mut(&mut self.s.removed).extend(id);
+            Arc::make_mut(&mut self.state.removed).extend(id);
         }
         self.derive_conf_state();
         for (_, value) in b.pairs(schema::LEASE)? {
-            let lease = leasepb::Lease::decode(value).map_err(|e| bad("lease", &e))?;
+            let lease = leasepb::Lease::decode(value).map_err(|e| decode_error("lease", &e))?;
             // The minimum TTL depends on the current election timeout, which may be longer than when the lease was granted.
             let ttl = lease.ttl.max(self.options.min_lease_ttl);
             let kept = crate::applied::Lease { ttl, remaining_ttl: lease.remaining_ttl, keys: Tree::default() };
-            self.s.leases.insert(&lease.id, kept);
+            self.state.leases.insert(&lease.id, kept);
         }
         Ok(())
     }
@@ -204,13 +204,13 @@ impl Store {
         let newer = |v: &Option<Arc<str>>| {
             v.as_deref().and_then(Version::parse).filter(|v| (v.major, v.minor) > (own.major, own.minor))
         };
-        if let Some(v) = newer(&self.s.storage_version) {
+        if let Some(v) = newer(&self.state.storage_version) {
             return Err(Error::Fatal(format!(
                 "version \"{v}\" is not supported: the data directory was written by a newer etcd; run that version, or \
                  downgrade it first (etcdctl downgrade enable 3.7)"
             )));
         }
-        match newer(&self.s.cluster_version) {
+        match newer(&self.state.cluster_version) {
             Some(v) => Err(Error::Fatal(format!(
                 "invalid downgrade; server version is lower than determined cluster version ({SERVER} < {v}); run that \
                  version, or downgrade its cluster first (etcdctl downgrade enable 3.7)"
@@ -220,12 +220,12 @@ impl Store {
     }
 
     /// Updates or removes stored members so that they match raft's `conf`. IDs that appear only in `conf` are not added, because their conf change may have been rejected at apply time.
-    pub fn settle_members(&mut self, conf: &ConfState) {
+    pub fn reconcile_members(&mut self, conf: &ConfState) {
         if conf.voters.is_empty() {
             // A cluster without voters cannot have committed anything, so this configuration carries no information.
             return;
         }
-        let members: Vec<Member> = self.s.members.values().cloned().collect();
+        let members: Vec<Member> = self.state.members.values().cloned().collect();
         for member in members {
             let (votes, learns) = (conf.voters.contains(&member.id), conf.learners.contains(&member.id));
             if (votes || learns) && member.is_learner == learns {
@@ -242,12 +242,12 @@ impl Store {
             if votes || learns {
                 let member = Member { is_learner: learns, ..member };
                 self.set(schema::MEMBERS, key.as_bytes(), Some(member.json().into()));
-                Arc::make_mut(&mut self.s.members).insert(member.id, member);
+                Arc::make_mut(&mut self.state.members).insert(member.id, member);
             } else {
                 self.set(schema::MEMBERS, key.as_bytes(), None);
                 self.set(schema::MEMBERS_REMOVED, key.as_bytes(), Some(Bytes::from_static(b"removed")));
-                Arc::make_mut(&mut self.s.members).remove(&member.id);
-                Arc::make_mut(&mut self.s.removed).insert(member.id);
+                Arc::make_mut(&mut self.state.members).remove(&member.id);
+                Arc::make_mut(&mut self.state.removed).insert(member.id);
             }
         }
         self.derive_conf_state();
@@ -255,21 +255,21 @@ impl Store {
 
     /// Returns whether a member with this ID exists.
     pub fn is_member(&self, id: u64) -> bool {
-        self.s.members.contains_key(&id)
+        self.state.members.contains_key(&id)
     }
 
     /// Rebuilds the `ConfState` from the `members` bucket, which is the source of truth.
     pub(crate) fn derive_conf_state(&mut self) {
         let ids = |learner: bool| {
-            self.s.members.values().filter(|m| m.is_learner == learner).map(|m| m.id).collect::<Vec<_>>()
+            self.state.members.values().filter(|m| m.is_learner == learner).map(|m| m.id).collect::<Vec<_>>()
         };
         let conf = ConfState { voters: ids(false), learners: ids(true), ..ConfState::default() };
-        self.s.conf_state = Arc::new(conf);
+        self.state.conf_state = Arc::new(conf);
     }
 
     fn restore_keys(&mut self) -> Result<(), Error> {
         let compacted = |v: Option<Bytes>| v.and_then(|v| Some(schema::parse_revision(&v)?.0.main));
-        let b = self.s.backend.clone();
+        let b = self.state.backend.clone();
         let finished = compacted(b.get(schema::META, schema::FINISHED_COMPACTION)?);
         let scheduled = compacted(b.get(schema::META, schema::SCHEDULED_COMPACTION)?);
         let mut attached = std::collections::BTreeMap::new();
@@ -289,41 +289,41 @@ impl Store {
             }
             batch.push(&kv.key, item);
             if batch.is_full() {
-                self.s.keys.restore(&mut batch);
+                self.state.keys.restore(&mut batch);
             }
             last = rev.main;
         }
-        self.s.keys.restore(&mut batch);
+        self.state.keys.restore(&mut batch);
         for (key, id) in attached {
             self.attach(&key, id);
         }
-        self.s.revision = last.max(finished.unwrap_or(1)).max(scheduled.unwrap_or(1));
-        if self.s.revision > REVISION_MAX {
+        self.state.revision = last.max(finished.unwrap_or(1)).max(scheduled.unwrap_or(1));
+        if self.state.revision > REVISION_MAX {
             return Err(Error::Fatal(format!(
                 "the database revision {} is too close to the maximum: the database is corrupted, or was restored with too large a --bump-revision. Restore it from a snapshot",
-                self.s.revision
+                self.state.revision
             )));
         }
-        self.s.compact_revision = finished.or(scheduled).map_or(-1, |f| f.max(scheduled.unwrap_or(f)));
+        self.state.compact_revision = finished.or(scheduled).map_or(-1, |f| f.max(scheduled.unwrap_or(f)));
         if scheduled.is_some_and(|s| finished.is_none_or(|f| f < s)) {
             self.begin_compaction(scheduled.unwrap_or(0), None);
         } else if let Some(finished) = finished {
             // The last compaction finished, so the rebuilt index contains no compacted revisions.
-            self.s.compact_revision = finished;
+            self.state.compact_revision = finished;
         }
         Ok(())
     }
 
     pub fn consistent_index(&self) -> u64 {
-        self.s.index
+        self.state.index
     }
 
     pub fn compact_revision(&self) -> i64 {
-        self.s.compact_revision
+        self.state.compact_revision
     }
 
     pub fn set_identity(&mut self, cluster_id: u64, member_id: u64) {
-        self.s.identity = (cluster_id, member_id);
+        self.state.identity = (cluster_id, member_id);
     }
 
     /// Returns whether previous values are captured for watch events at apply time.
@@ -345,18 +345,18 @@ impl Store {
     }
 
     fn content_bytes(&self) -> u64 {
-        let Backend { active, frozen, .. } = &self.s.backend;
+        let Backend { active, frozen, .. } = &self.state.backend;
         (active.content_bytes() + frozen.content_bytes()) as u64
     }
 
     /// Returns whether there are applied changes that no flush has picked up yet.
-    pub fn is_ahead(&self) -> bool {
-        self.s.index != self.frozen_index || !self.s.backend.active.is_empty()
+    pub fn is_dirty(&self) -> bool {
+        self.state.index != self.frozen_index || !self.state.backend.active.is_empty()
     }
 
     /// Returns the number of bytes that the next flush will add to the backend. Deletions count as zero.
     pub fn new_bytes(&self) -> usize {
-        self.s.backend.active.content_bytes()
+        self.state.backend.active.content_bytes()
     }
 
     /// Returns an upper bound on the memory used by changes that await a flush, in bytes. It includes values that have since been overwritten or deleted.
@@ -365,39 +365,39 @@ impl Store {
     }
 
     /// Returns `overlay_bytes` plus the size of the changes that are currently being flushed.
-    pub fn unwritten_bytes(&self) -> usize {
+    pub fn unflushed_bytes(&self) -> usize {
         self.dirty_bytes + self.frozen_bytes
     }
 
     /// Returns the raft configuration of the current members.
     pub fn conf_state(&self) -> &ConfState {
-        &self.s.conf_state
+        &self.state.conf_state
     }
 
     pub fn header(&self) -> pb::ResponseHeader {
-        self.s.header()
+        self.state.header()
     }
 
     /// Returns an immutable copy of the state, and the changes since the previous call.
     pub fn publish(&mut self) -> (Arc<Applied>, Vec<Change>) {
-        let is_whole = self.half.as_ref().is_none_or(crate::apply::Half::is_untouched);
-        assert!(is_whole, "cannot publish a partially applied entry");
-        (Arc::new(self.s.clone()), std::mem::take(&mut self.changes))
+        let is_consistent = self.partial.as_ref().is_none_or(crate::apply::PartialApply::is_untouched);
+        assert!(is_consistent, "cannot publish a partially applied entry");
+        (Arc::new(self.state.clone()), std::mem::take(&mut self.changes))
     }
 
     pub(crate) fn set(&mut self, bucket: &'static str, key: &[u8], value: Option<Bytes>) {
         self.dirty_bytes += key.len() + value.as_ref().map_or(0, Bytes::len) + 64;
-        self.s.backend.active.set(bucket, Bytes::copy_from_slice(key), value);
+        self.state.backend.active.set(bucket, Bytes::copy_from_slice(key), value);
     }
 
     pub(crate) fn set_record(&mut self, rev: Rev, record: Record) {
         self.dirty_bytes += 17 + record.value.len() + 64;
-        self.s.backend.active.set_record(rev, record);
+        self.state.backend.active.set_record(rev, record);
     }
 
     pub(crate) fn with_lease(&mut self, id: i64, change: impl FnOnce(&mut crate::applied::Lease)) {
-        if self.s.leases.get(&id).is_some() {
-            self.s.leases.update(&id, |slot| {
+        if self.state.leases.get(&id).is_some() {
+            self.state.leases.update(&id, |slot| {
                 if let Some(lease) = slot {
                     change(lease);
                 }
@@ -413,22 +413,22 @@ impl Store {
 
     /// Returns the cluster version, the minimum version across all members, once it has been decided.
     pub fn cluster_version(&self) -> Option<&str> {
-        self.s.cluster_version()
+        self.state.cluster_version()
     }
 
     /// Returns the downgrade state as of the newest applied entry.
     pub fn downgrade(&self) -> &Downgrade {
-        &self.s.downgrade
+        &self.state.downgrade
     }
 
     /// Returns the storage schema version, if one is recorded.
     pub fn storage_version(&self) -> Option<&str> {
-        self.s.storage_version.as_deref()
+        self.state.storage_version.as_deref()
     }
 
     /// Sets the storage schema version on this member only. `None` removes the field, which the 3.5 schema does not have.
     pub fn set_storage_version(&mut self, version: Option<&str>) {
-        self.s.storage_version = version.map(Into::into);
+        self.state.storage_version = version.map(Into::into);
         let bytes = version.map(|version| Bytes::copy_from_slice(version.as_bytes()));
         self.set(schema::META, schema::STORAGE_VERSION, bytes);
     }
@@ -437,7 +437,7 @@ impl Store {
     pub fn set_conf_state(&mut self, state: &ConfState) {
         let json = ConfStateJson { voters: state.voters.clone(), learners: state.learners.clone(), auto_leave: false };
         self.set(schema::META, schema::CONF_STATE, Some(crate::members::go_json(&json).into()));
-        self.s.conf_state = Arc::new(state.clone());
+        self.state.conf_state = Arc::new(state.clone());
     }
 
     /// Returns the operation counters.
@@ -446,62 +446,62 @@ impl Store {
     }
 
     /// Copies the counters of the store that this one replaces, so that metrics never decrease.
-    pub fn count_on(&mut self, from: &Counts) {
+    pub fn inherit_counts(&mut self, from: &Counts) {
         self.counts = from.clone();
     }
 
     // ---- flush -----------------------------------------------------------------------------------------------
 
     /// Freezes the pending changes and returns a job that flushes them, or `None` if there are none. Only one flush may be in progress.
-    pub fn freeze(&mut self) -> Option<Checkpoint> {
+    pub fn freeze(&mut self) -> Option<Flush> {
         self.freeze_and_sweep(None)
     }
 
     /// Like `freeze`, but if a compaction is in its records phase, the flush also deletes compacted records up to `limit`.
-    pub fn freeze_and_sweep(&mut self, limit: Option<SweepLimit>) -> Option<Checkpoint> {
-        assert!(!self.is_half_way(), "cannot flush a partially applied entry");
+    pub fn freeze_and_sweep(&mut self, limit: Option<SweepLimit>) -> Option<Flush> {
+        assert!(!self.has_partial_apply(), "cannot flush a partially applied entry");
         let sweep = limit.and_then(|limit| self.compaction.as_ref()?.sweep(limit));
         // The consistent index is written to the same layer as the entries' effects. It must advance even if they had none.
-        if !self.is_ahead() && sweep.is_none() {
+        if !self.is_dirty() && sweep.is_none() {
             return None;
         }
-        let index_before = std::mem::replace(&mut self.frozen_index, self.s.index);
-        assert!(self.s.backend.frozen.is_empty(), "another flush is in progress");
+        let index_before = std::mem::replace(&mut self.frozen_index, self.state.index);
+        assert!(self.state.backend.frozen.is_empty(), "another flush is in progress");
         failpoint::point!("commitBeforePreCommitHook");
-        self.set(schema::META, schema::CONSISTENT_INDEX, Some(self.s.index.to_be_bytes().to_vec().into()));
-        if self.s.term > 0 {
-            self.set(schema::META, schema::TERM, Some(self.s.term.to_be_bytes().to_vec().into()));
+        self.set(schema::META, schema::CONSISTENT_INDEX, Some(self.state.index.to_be_bytes().to_vec().into()));
+        if self.state.term > 0 {
+            self.set(schema::META, schema::TERM, Some(self.state.term.to_be_bytes().to_vec().into()));
         }
         failpoint::point!("commitAfterPreCommitHook");
-        let layer = std::mem::take(&mut self.s.backend.active);
-        self.s.backend.frozen = layer.clone();
+        let layer = std::mem::take(&mut self.state.backend.active);
+        self.state.backend.frozen = layer.clone();
         self.frozen_bytes = std::mem::take(&mut self.dirty_bytes);
         if failpoint::mutant!("publishedBeforeDurable") {
-            self.s.backend.frozen = Layer::default();
+            self.state.backend.frozen = Layer::default();
         }
-        Some(Checkpoint { layer, db: self.db.clone(), index_before, sweep, swept: None })
+        Some(Flush { layer, db: self.db.clone(), index_before, sweep, swept: None })
     }
 
     /// Reverts `freeze` after a flush failed on a full disk. The frozen changes return to the active overlay, under any newer changes.
-    pub fn thaw(&mut self, checkpoint: Checkpoint) {
-        let Checkpoint { layer, index_before, .. } = checkpoint;
-        self.s.backend.frozen = Layer::default();
-        let newer = std::mem::replace(&mut self.s.backend.active, layer);
-        self.s.backend.active.overlay(&newer);
+    pub fn abort_flush(&mut self, flush: Flush) {
+        let Flush { layer, index_before, .. } = flush;
+        self.state.backend.frozen = Layer::default();
+        let newer = std::mem::replace(&mut self.state.backend.active, layer);
+        self.state.backend.active.overlay(&newer);
         self.dirty_bytes += std::mem::take(&mut self.frozen_bytes);
         self.frozen_index = index_before;
         // The failed flush may have made empty commits. Refresh the view so that it does not pin the pages they freed.
-        self.read_from_file();
+        self.refresh_view();
     }
 
     /// Completes a durable flush: drops the frozen overlay and reads its changes from the backend from now on.
-    pub fn checkpointed(&mut self, checkpoint: Checkpoint) -> Result<(), Error> {
-        if let Some(swept) = checkpoint.swept {
-            self.note_swept(swept);
+    pub fn finish_flush(&mut self, flush: Flush) -> Result<(), Error> {
+        if let Some(swept) = flush.swept {
+            self.finish_sweep(swept);
         }
-        self.s.backend.frozen = Layer::default();
+        self.state.backend.frozen = Layer::default();
         self.frozen_bytes = 0;
-        self.read_from_file();
+        self.refresh_view();
         Ok(())
     }
 
@@ -515,30 +515,30 @@ impl Store {
             path: self.path.clone(),
             tmp: tmp.into(),
             options: bolt_options(&self.options),
-            made: None,
+            new_db: None,
         }
     }
 
     /// Switches to the defragmented file if the job succeeded.
-    pub fn defragmented(&mut self, done: Defragment) -> Result<(), Error> {
-        if let Some(db) = done.made {
+    pub fn finish_defragment(&mut self, done: Defragment) -> Result<(), Error> {
+        if let Some(db) = done.new_db {
             self.db = db;
-            self.read_from_file();
+            self.refresh_view();
         }
         Ok(())
     }
 
     /// Points reads at the latest backend commit.
-    fn read_from_file(&mut self) {
-        self.s.backend.view = self.db.view();
+    fn refresh_view(&mut self) {
+        self.state.backend.view = self.db.view();
         self.file = FileSize::of(&self.db);
     }
 }
 
 /// Creates missing buckets. Writes nothing if all exist, so that a database that is later rejected stays unmodified.
 fn create_buckets(db: &Db) -> Result<(), Error> {
-    let there = db.view().buckets()?;
-    if schema::BUCKETS.iter().all(|bucket| there.iter().any(|name| name == bucket.as_bytes())) {
+    let existing = db.view().buckets()?;
+    if schema::BUCKETS.iter().all(|bucket| existing.iter().any(|name| name == bucket.as_bytes())) {
         return Ok(());
     }
     let mut tx = db.begin()?;
@@ -552,57 +552,57 @@ fn bolt_options(options: &Options) -> bolt::Options {
     bolt::Options { page_size: options.page_size, cache_bytes: options.cache_bytes, ..bolt::Options::default() }
 }
 
-pub(crate) fn bad(what: &str, e: &dyn std::fmt::Display) -> Error {
-    Error::Fatal(format!("cannot decode a value in bucket {what}: {e}"))
+pub(crate) fn decode_error(bucket: &str, e: &dyn std::fmt::Display) -> Error {
+    Error::Fatal(format!("cannot decode a value in bucket {bucket}: {e}"))
 }
 
-fn json_value<T: serde::de::DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(bytes).map_err(|e| bad(what, &e))
+fn json_value<T: serde::de::DeserializeOwned>(bucket: &str, bytes: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(bytes).map_err(|e| decode_error(bucket, &e))
 }
 
 /// A job that writes a frozen overlay to the backend.
 #[derive(Debug)]
-pub struct Checkpoint {
+pub struct Flush {
     layer: Layer,
     db: Db,
     /// The store's `frozen_index` before this flush, restored if the flush is aborted.
     index_before: u64,
     sweep: Option<Sweep>,
-    swept: Option<Swept>,
+    swept: Option<SweepResult>,
 }
 
-impl Checkpoint {
+impl Flush {
     /// Writes all changes in one backend transaction, calling `yield_hook` between steps.
     ///
     /// # Errors
     /// Returns `Refused` if the disk is full, which leaves the backend's contents unchanged, and `Fatal` on other I/O errors.
-    pub fn run(&mut self, pace: Pace<'_>) -> Result<(), Error> {
-        match self.write(pace) {
-            Err(Error::Refused(_)) => self.write_again(pace),
+    pub fn run(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+        match self.write(yield_hook) {
+            Err(Error::Refused(_)) => self.reclaim_and_retry(yield_hook),
             written => written,
         }
     }
 
     /// Returns the compaction progress that `run` made, if any.
-    pub fn swept(&self) -> Option<&Swept> {
+    pub fn swept(&self) -> Option<&SweepResult> {
         self.swept.as_ref()
     }
 
     /// Retries the write after two empty commits, which make the pages freed by the last two commits reusable.
-    fn write_again(&mut self, pace: Pace<'_>) -> Result<(), Error> {
+    fn reclaim_and_retry(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         for _ in 0..2 {
-            commit(self.db.begin()?, pace)?;
+            commit(self.db.begin()?, yield_hook)?;
         }
-        self.write(pace)
+        self.write(yield_hook)
     }
 
-    fn write(&mut self, pace: Pace<'_>) -> Result<(), Error> {
+    fn write(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         failpoint::point!("beforeStartDBTxn");
         let mut tx = self.db.begin()?;
         failpoint::point!("afterStartDBTxn");
         for (rev, record) in self.layer.revs.iter() {
             let key = Bytes::from(schema::revision_key(*rev, record.tombstone));
-            pace(key.len() + record.value.len());
+            yield_hook(key.len() + record.value.len());
             tx.put(schema::KEY.as_bytes(), key, record.value.clone(), Fill::Append)?;
         }
         for ((bucket, key), value) in self.layer.other.iter() {
@@ -612,13 +612,13 @@ impl Checkpoint {
             }
         }
         // Sweep after the puts, so that new records that are already compacted never reach the disk.
-        let swept = self.sweep.as_ref().map(|sweep| sweep.run(&mut tx, pace)).transpose()?;
+        let swept = self.sweep.as_ref().map(|sweep| sweep.run(&mut tx, yield_hook)).transpose()?;
         let is_batch = swept.as_ref().is_some_and(|swept| swept.finished().is_none());
         if is_batch {
             failpoint::point!("compactBeforeCommitBatch");
         }
         failpoint::point!("beforeCommit");
-        commit(tx, pace)?;
+        commit(tx, yield_hook)?;
         failpoint::point!("afterCommit");
         if is_batch {
             failpoint::point!("compactAfterCommitBatch");
@@ -629,9 +629,9 @@ impl Checkpoint {
 }
 
 /// Commits `tx`, mapping a full disk to `Refused` and any other error to `Fatal`.
-fn commit(tx: bolt::WriteTx, pace: Pace<'_>) -> Result<(), Error> {
-    match tx.commit_paced(pace) {
-        Err(e @ bolt::Error::NoRoom { .. }) => Err(api::Error::Other(e.to_string().into()).into()),
+fn commit(tx: bolt::WriteTx, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+    match tx.commit_throttled(yield_hook) {
+        Err(e @ bolt::Error::NoSpace { .. }) => Err(api::Error::Other(e.to_string().into()).into()),
         written => Ok(written?),
     }
 }
@@ -644,14 +644,14 @@ pub struct Defragment {
     path: PathBuf,
     tmp: PathBuf,
     options: bolt::Options,
-    made: Option<Db>,
+    new_db: Option<Db>,
 }
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Store")
-            .field("index", &self.s.index)
-            .field("revision", &self.s.revision)
+            .field("index", &self.state.index)
+            .field("revision", &self.state.revision)
             .finish_non_exhaustive()
     }
 }
@@ -661,12 +661,12 @@ impl Defragment {
     ///
     /// # Errors
     /// Returns `Refused` if the copy fails, for example on a full disk. As in Go etcd, the old file stays in use. Returns `Fatal` if the rename fails.
-    pub fn run(&mut self, pace: Pace<'_>) -> Result<(), Error> {
-        let db = match self.copy(pace).map_err(|e| e.in_file(&self.tmp)) {
+    pub fn run(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+        let db = match self.copy(yield_hook).map_err(|e| e.in_file(&self.tmp)) {
             Ok(db) => db,
             Err(e) => {
                 // If the removal fails, the next defrag or restart deletes the file.
-                let _left = self.disk.remove_file(&self.tmp);
+                let _ignored = self.disk.remove_file(&self.tmp);
                 return Err(Error::Refused(api::Error::Other(e.to_string().into())));
             }
         };
@@ -675,11 +675,11 @@ impl Defragment {
         if !failpoint::mutant!("defragmentNameSyncSkipped") {
             self.disk.sync_dir(self.path.parent().unwrap_or(Path::new("/"))).map_err(io(&self.path))?;
         }
-        self.made = Some(db);
+        self.new_db = Some(db);
         Ok(())
     }
 
-    fn copy(&self, pace: Pace<'_>) -> Result<Db, Error> {
+    fn copy(&self, yield_hook: YieldHook<'_>) -> Result<Db, Error> {
         if self.disk.exists(&self.tmp).map_err(io(&self.tmp))? {
             self.disk.remove_file(&self.tmp).map_err(io(&self.tmp))?;
         }
@@ -688,7 +688,7 @@ impl Defragment {
         let db = Db::open(self.disk.clone(), &self.tmp, options)?;
         failpoint::point!("defragBeforeCopy");
         failpoint::point!("defragdbFail", |v| return Err(Error::Fatal(v.to_string())));
-        self.from.copy_to(&db, pace)?;
+        self.from.copy_to(&db, yield_hook)?;
         Ok(db)
     }
 }

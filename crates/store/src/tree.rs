@@ -19,10 +19,10 @@ pub use keys::{Keys, Strings};
 const MAX: usize = 64;
 const MIN: usize = MAX / 4;
 /// Number of entries that stay in the left node when ascending inserts cause a split. It is nearly full, because few keys will be inserted there later.
-const LEFT_BEHIND: usize = MAX - MAX / 8;
+const APPEND_SPLIT_AT: usize = MAX - MAX / 8;
 
 /// Reserves capacity for `more` elements in multiples of `step`. `Vec`'s default doubling would waste a third of the index's memory.
-fn make_room<T>(elements: &mut Vec<T>, more: usize, step: usize) {
+fn reserve_in_steps<T>(elements: &mut Vec<T>, more: usize, step: usize) {
     if elements.capacity() - elements.len() < more {
         elements.reserve_exact(more.next_multiple_of(step));
     }
@@ -36,7 +36,7 @@ fn split_off<T>(elements: &mut Vec<T>, at: usize) -> Vec<T> {
 }
 
 /// Gives a value the weight that [`Tree::weight_before`] sums.
-pub trait Weigh {
+pub trait Weighted {
     fn weight(&self) -> usize {
         0
     }
@@ -92,15 +92,15 @@ impl<K: Keys, V> Default for Tree<K, V> {
 
 impl<K, V> Tree<K, V> {
     /// Drops the tree one leaf at a time, calling `step` after freeing each leaf that no clone shares.
-    pub fn dismantle(self, step: &dyn Fn()) {
-        Node::dismantle(self.root, step);
+    pub fn drop_incrementally(self, step: &dyn Fn()) {
+        Node::drop_incrementally(self.root, step);
     }
 }
 
 impl<K, V> Node<K, V> {
-    fn dismantle(node: Arc<Self>, step: &dyn Fn()) {
+    fn drop_incrementally(node: Arc<Self>, step: &dyn Fn()) {
         match Arc::into_inner(node) {
-            Some(Node::Inner(inner)) => inner.children.into_own().for_each(|child| Node::dismantle(child, step)),
+            Some(Node::Inner(inner)) => inner.children.into_unshared().for_each(|child| Node::drop_incrementally(child, step)),
             Some(Node::Leaf(leaf)) => {
                 drop(leaf);
                 step();
@@ -116,7 +116,7 @@ impl<K: Keys, V> Default for Node<K, V> {
     }
 }
 
-impl<K: Keys, V: Clone + Weigh + Default> Leaf<K, V> {
+impl<K: Keys, V: Clone + Weighted + Default> Leaf<K, V> {
     fn weight(&self) -> usize {
         (0..self.values.len()).map(|at| self.values.get(at).weight()).sum()
     }
@@ -125,7 +125,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Leaf<K, V> {
         let found = self.keys.search(key);
         // Move the value out instead of cloning it, because a second reference would trigger a needless copy-on-write.
         let mut value = found.ok().map(|at| std::mem::take(self.values.get_mut(at)));
-        let before = value.as_ref().map_or(0, Weigh::weight);
+        let before = value.as_ref().map_or(0, Weighted::weight);
         let result = change(&mut value);
         let value = value.unwrap_or_default();
         let weights = (before, value.weight());
@@ -140,12 +140,12 @@ impl<K: Keys, V: Clone + Weigh + Default> Leaf<K, V> {
     }
 
     fn split(&mut self, at: usize) -> Leaf<K, V> {
-        let values = split_off(self.values.all(), at);
+        let values = split_off(self.values.make_mut(), at);
         Leaf { keys: Arc::new(Arc::make_mut(&mut self.keys).split_off(at)), values: values.into() }
     }
 }
 
-impl<K: Keys, V: Clone + Weigh + Default> Inner<K, V> {
+impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
     fn new(left: Branch<K, V>, right: Branch<K, V>) -> Inner<K, V> {
         let mut inner = Inner { lows: Arc::default(), weights: Vec::new(), children: Column::default() };
         inner.insert(0, left);
@@ -154,7 +154,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Inner<K, V> {
     }
 
     fn find(&self, key: &K::Key) -> usize {
-        self.lows.up_to(key).saturating_sub(1)
+        self.lows.upper_bound(key).saturating_sub(1)
     }
 
     fn insert(&mut self, at: usize, branch: Branch<K, V>) {
@@ -166,7 +166,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Inner<K, V> {
     fn take(&mut self, at: usize) -> Arc<Node<K, V>> {
         Arc::make_mut(&mut self.lows).remove(at);
         self.weights.remove(at);
-        self.children.all().remove(at)
+        self.children.make_mut().remove(at)
     }
 
     fn update<R>(&mut self, key: &K::Key, change: impl FnOnce(&mut Option<V>) -> R) -> Updated<R> {
@@ -217,7 +217,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Inner<K, V> {
     }
 
     fn split(&mut self, at: usize) -> Inner<K, V> {
-        let children = split_off(self.children.all(), at);
+        let children = split_off(self.children.make_mut(), at);
         let lows = Arc::new(Arc::make_mut(&mut self.lows).split_off(at));
         Inner { lows, weights: split_off(&mut self.weights, at), children: children.into() }
     }
@@ -246,19 +246,19 @@ impl<K: Keys, V: Clone + Weigh + Default> Inner<K, V> {
         match (Arc::make_mut(self.children.get_mut(left)), Arc::unwrap_or_clone(right)) {
             (Node::Leaf(a), Node::Leaf(mut b)) => {
                 Arc::make_mut(&mut a.keys).append(&b.keys);
-                a.values.all().append(b.values.all());
+                a.values.make_mut().append(b.values.make_mut());
             }
             (Node::Inner(a), Node::Inner(mut b)) => {
                 Arc::make_mut(&mut a.lows).append(&b.lows);
                 a.weights.append(&mut b.weights);
-                a.children.all().append(b.children.all());
+                a.children.make_mut().append(b.children.make_mut());
             }
             _ => unreachable!("leaves of a B+tree are all at one depth"),
         }
     }
 }
 
-impl<K: Keys, V: Clone + Weigh + Default> Node<K, V> {
+impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
     fn weight(&self) -> usize {
         match self {
             Node::Leaf(leaf) => leaf.weight(),
@@ -319,7 +319,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Node<K, V> {
             Node::Leaf(leaf) => leaf.keys.get(leaf.keys.len() - 1),
             Node::Inner(inner) => inner.lows.get(inner.lows.len() - 1),
         };
-        let at = if newest.is_some_and(|newest| last <= newest) { LEFT_BEHIND } else { self.len() / 2 };
+        let at = if newest.is_some_and(|newest| last <= newest) { APPEND_SPLIT_AT } else { self.len() / 2 };
         let node = match self {
             Node::Leaf(leaf) => Node::Leaf(leaf.split(at)),
             Node::Inner(inner) => Node::Inner(inner.split(at)),
@@ -339,9 +339,9 @@ impl<K: Keys, V: Clone + Weigh + Default> Node<K, V> {
         #[cfg(test)]
         FLOOR_STEPS.set(FLOOR_STEPS.get() + 1);
         match self {
-            Node::Leaf(leaf) => leaf.keys.up_to(key).checked_sub(1).map(|at| (leaf.keys.get(at), leaf.values.get(at))),
+            Node::Leaf(leaf) => leaf.keys.upper_bound(key).checked_sub(1).map(|at| (leaf.keys.get(at), leaf.values.get(at))),
             // A child's lower bound can be less than its smallest key. The result is then the last entry of the previous child.
-            Node::Inner(inner) => (0..inner.lows.up_to(key)).rev().find_map(|at| inner.children.get(at).floor(key)),
+            Node::Inner(inner) => (0..inner.lows.upper_bound(key)).rev().find_map(|at| inner.children.get(at).floor(key)),
         }
     }
 
@@ -350,14 +350,14 @@ impl<K: Keys, V: Clone + Weigh + Default> Node<K, V> {
             Node::Leaf(leaf) => {
                 let at = leaf.keys.search(key).ok()?;
                 Arc::make_mut(&mut leaf.keys).remove(at);
-                Some(leaf.values.all().remove(at))
+                Some(leaf.values.make_mut().remove(at))
             }
             Node::Inner(inner) => inner.remove(key),
         }
     }
 }
 
-impl<K: Keys, V: Clone + Weigh + Default> Tree<K, V> {
+impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -432,7 +432,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Tree<K, V> {
         loop {
             match node {
                 Node::Leaf(leaf) => {
-                    let below = 0..leaf.keys.below(key);
+                    let below = 0..leaf.keys.lower_bound(key);
                     return sum + below.map(|at| leaf.values.get(at).weight()).sum::<usize>();
                 }
                 Node::Inner(inner) => {
@@ -456,7 +456,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Tree<K, V> {
         loop {
             match node {
                 Node::Leaf(leaf) => {
-                    iter.stack.push((node, leaf.keys.below(key)));
+                    iter.stack.push((node, leaf.keys.lower_bound(key)));
                     return iter;
                 }
                 Node::Inner(inner) => {
@@ -513,24 +513,24 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
 
-    impl Weigh for u64 {
+    impl Weighted for u64 {
         fn weight(&self) -> usize {
             (*self % 2) as usize
         }
     }
 
-    impl Weigh for Arc<u64> {}
+    impl Weighted for Arc<u64> {}
 
     #[test]
-    fn an_old_clone_is_freed_in_steps_and_only_what_is_its_own() {
+    fn incremental_drop_frees_only_unshared_leaves() {
         let (old, new) = (Arc::new(1), Arc::new(2));
         let mut tree = Tree::<Vec<i64>, Arc<u64>>::default();
         (0..10_000).for_each(|key| drop(tree.insert(&key, old.clone())));
-        tree.clone().dismantle(&|| panic!("a fully shared clone must not free any leaf"));
+        tree.clone().drop_incrementally(&|| panic!("a fully shared clone must not free any leaf"));
         let before = tree.clone();
         (0..5000).for_each(|key| drop(tree.insert(&key, new.clone())));
         let left = std::cell::Cell::new(Arc::strong_count(&old));
-        before.dismantle(&|| {
+        before.drop_incrementally(&|| {
             let now = Arc::strong_count(&old);
             assert!(left.replace(now) - now <= MAX, "one step freed more than one leaf");
         });
@@ -540,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_a_map_and_its_clones_never_change() {
+    fn tree_matches_btreemap_and_clones_are_immutable() {
         let mut random = 88_172_645_463_325_252_u64;
         let mut draw = |n: u64| {
             random ^= random << 13;
@@ -584,14 +584,14 @@ mod tests {
     #[derive(Clone, Debug, Default)]
     struct Counted(Option<Arc<()>>);
 
-    impl Weigh for Counted {
+    impl Weighted for Counted {
         fn weight(&self) -> usize {
             usize::from(self.0.is_some())
         }
     }
 
     /// Builds a tree from `keys`, replacing a held clone every 100 inserts to simulate publishing.
-    fn grown(keys: impl Iterator<Item = u64>, counter: &Arc<()>) -> Tree<Vec<u64>, Counted> {
+    fn build_tree(keys: impl Iterator<Item = u64>, counter: &Arc<()>) -> Tree<Vec<u64>, Counted> {
         let mut tree = Tree::default();
         let mut published: Tree<Vec<u64>, Counted> = Tree::default();
         for (n, key) in keys.enumerate() {
@@ -610,10 +610,10 @@ mod tests {
     }
 
     #[test]
-    fn what_was_there_before_is_forgotten_with_its_last_clone() {
+    fn overwritten_values_are_freed_with_last_clone() {
         for count in [100, 300, 3000, 10_000, 100_000] {
             let counter = Arc::new(());
-            let tree = grown((0..3 * count).map(|n| spread(n % count)), &counter);
+            let tree = build_tree((0..3 * count).map(|n| spread(n % count)), &counter);
             let values = Arc::strong_count(&counter) - 1;
             assert!(values as u64 <= count * 14 / 10, "{count} keys, {values} values");
             assert_eq!(tree.len as u64, count);
@@ -621,15 +621,15 @@ mod tests {
     }
 
     #[test]
-    fn leaves_are_nearly_full_of_ascending_keys_and_two_thirds_full_of_others() {
-        fn leaves<K: Keys, V: Clone + Weigh + Default>(node: &Node<K, V>) -> usize {
+    fn leaf_fill_is_high_for_ascending_and_random_inserts() {
+        fn leaves<K: Keys, V: Clone + Weighted + Default>(node: &Node<K, V>) -> usize {
             match node {
                 Node::Leaf(_) => 1,
                 Node::Inner(inner) => (0..inner.children.len()).map(|at| leaves(inner.children.get(at))).sum(),
             }
         }
-        let fill = |keys: &mut dyn Iterator<Item = u64>| 100_000 / leaves(&grown(keys, &Arc::default()).root);
-        assert!(fill(&mut (0..100_000)) >= LEFT_BEHIND - 1);
+        let fill = |keys: &mut dyn Iterator<Item = u64>| 100_000 / leaves(&build_tree(keys, &Arc::default()).root);
+        assert!(fill(&mut (0..100_000)) >= APPEND_SPLIT_AT - 1);
         let others = fill(&mut (0..100_000).map(spread));
         assert!(others >= MAX * 5 / 8, "{others}");
     }

@@ -86,7 +86,7 @@ fn check_intervals(ops: &[pb::RequestOp]) -> Result<Touched, Error> {
         if let Some(Op::RequestDeleteRange(r)) = &op.request {
             // As in Go etcd, an open-ended delete never counts as overlapping a put.
             match End::of(&r.key, &r.range_end) {
-                End::Never => {}
+                End::Unbounded => {}
                 end => all.deletes.add(r.key.clone(), end),
             }
         }
@@ -98,7 +98,7 @@ fn check_intervals(ops: &[pb::RequestOp]) -> Result<Touched, Error> {
         // The same key in both branches is fine: only one of them runs.
         let mut nested = then.puts;
         merge(&mut nested, other.puts);
-        if all.deletes.meet(&nested) || !merge(&mut all.puts, nested) {
+        if all.deletes.contains_any(&nested) || !merge(&mut all.puts, nested) {
             return Err(Error::DuplicateKey);
         }
         all.deletes.extend(then.deletes);

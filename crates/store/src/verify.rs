@@ -9,8 +9,8 @@ use bytes::Bytes;
 use prost::Message;
 use std::collections::BTreeSet;
 
-pub(crate) fn broken<T>(what: String) -> Result<T, Error> {
-    Err(Error::Fatal(format!("invariant violated: {what}")))
+pub(crate) fn violation<T>(detail: String) -> Result<T, Error> {
+    Err(Error::Fatal(format!("invariant violated: {detail}")))
 }
 
 impl Store {
@@ -27,7 +27,7 @@ impl Store {
     /// # Errors
     /// Returns `Fatal` with the first violation found.
     pub fn verify(&self) -> Result<(), Error> {
-        self.s.verify()?;
+        self.state.verify()?;
         self.verify_attached()
     }
 
@@ -36,11 +36,11 @@ impl Store {
     /// # Errors
     /// Returns `Fatal` with the first difference found.
     pub fn verify_restart(&self) -> Result<(), Error> {
-        if self.is_ahead() {
+        if self.is_dirty() {
             return Ok(());
         }
-        let again = self.read_again()?;
-        self.s.verify_equal(&again.s)
+        let reopened = self.reopen_read_only()?;
+        self.state.verify_equal(&reopened.state)
     }
 }
 
@@ -62,14 +62,14 @@ impl Applied {
         let counted = |ids: &[u64]| -> BTreeSet<u64> { ids.iter().copied().collect() };
         let (voters, learners) = (counted(&self.conf_state.voters), counted(&self.conf_state.learners));
         if (&voters, &learners) != (&members(false), &members(true)) {
-            return broken(format!(
+            return violation(format!(
                 "the raft configuration has voters {voters:x?} and learners {learners:x?}, but the member list has {:x?} and {:x?}",
                 members(false),
                 members(true)
             ));
         }
         match self.members.keys().find(|id| self.removed.contains(id)) {
-            Some(id) => broken(format!("member {id:x} is both active and marked as removed")),
+            Some(id) => violation(format!("member {id:x} is both active and marked as removed")),
             None => Ok(()),
         }
     }
@@ -90,7 +90,7 @@ impl Applied {
                 None if rev.main <= self.compact_revision => {}
                 Some(known) if known == item => found += 1,
                 known => {
-                    return broken(format!(
+                    return violation(format!(
                         "revision {}_{} of key {:?}: the index has {known:?}, but the backend has {item:?}",
                         rev.main, rev.sub, key.key
                     ));
@@ -100,7 +100,7 @@ impl Applied {
                 self.verify_put(rev, &key)?;
             }
             if rev.main > self.revision {
-                return broken(format!("revision {} is stored, but the current revision is {}", rev.main, self.revision));
+                return violation(format!("revision {} is stored, but the current revision is {}", rev.main, self.revision));
             }
         }
         let everything = Bytes::from_static(&[0]);
@@ -108,7 +108,7 @@ impl Applied {
         let empty: usize = self.keys.get(&[]).map_or(0, |history| history.revisions());
         match all + empty == found {
             true => Ok(()),
-            false => broken(format!("the index has {} revisions, but the backend has only {found} of them", all + empty)),
+            false => violation(format!("the index has {} revisions, but the backend has only {found} of them", all + empty)),
         }
     }
 
@@ -121,7 +121,7 @@ impl Applied {
             _ => (rev.main, 1),
         };
         if (kv.create_revision, kv.version) != expected || kv.mod_revision != rev.main {
-            return broken(format!(
+            return violation(format!(
                 "key {:?} at revision {} has create revision {} and mod revision {}, and has version {}; its history implies {}, {} and {}",
                 kv.key, rev.main, kv.create_revision, kv.mod_revision, kv.version, expected.0, rev.main, expected.1
             ));
@@ -137,26 +137,26 @@ impl Applied {
             let id = crate::applied::load_at(&self.backend, item.rev)?.lease;
             let Some(lease) = self.leases.get(&id).filter(|_| id != 0) else { continue };
             if lease.keys.get(key).is_none() {
-                return broken(format!("key {:?} references lease {id:016x}, but is not attached to it", text(key)));
+                return violation(format!("key {:?} references lease {id:016x}, but is not attached to it", text(key)));
             }
             attached += 1;
         }
         let held: usize = self.leases.iter().map(|(_, lease)| lease.keys.iter().count()).sum();
         match held == attached {
             true => Ok(()),
-            false => broken(format!("leases have {held} attached keys, but {attached} keys reference a lease")),
+            false => violation(format!("leases have {held} attached keys, but {attached} keys reference a lease")),
         }
     }
 
     /// Checks that `reopened`, the state loaded from the backend, equals this state.
-    fn verify_equal(&self, again: &Applied) -> Result<(), Error> {
-        let differ = |what: &str, now: &dyn std::fmt::Debug, then: &dyn std::fmt::Debug| {
-            broken(format!("{what} would be different after a restart: {then:?} instead of {now:?}"))
+    fn verify_equal(&self, reopened: &Applied) -> Result<(), Error> {
+        let differ = |detail: &str, now: &dyn std::fmt::Debug, after_restart: &dyn std::fmt::Debug| {
+            violation(format!("{detail} would be different after a restart: {after_restart:?} instead of {now:?}"))
         };
         macro_rules! same {
             ($what:literal, $of:expr) => {
                 let of = $of;
-                let (now, then) = (of(self), of(again));
+                let (now, then) = (of(self), of(reopened));
                 if now != then {
                     return differ($what, &now, &then);
                 }
@@ -175,10 +175,10 @@ impl Applied {
             let lease = |(id, lease): (i64, &Lease)| (id, lease.ttl, lease.keys());
             s.leases().map(lease).collect::<Vec<_>>()
         });
-        let (now, then) = (self.fresh_hash()?, again.fresh_hash()?);
-        match now == then {
+        let (now, after_restart) = (self.fresh_hash()?, reopened.fresh_hash()?);
+        match now == after_restart {
             true => Ok(()),
-            false => differ("HashKV", &now, &then),
+            false => differ("HashKV", &now, &after_restart),
         }
     }
 
@@ -217,7 +217,7 @@ mod tests {
     }
 
     /// Returns a txn that changes one key several times through nested txns.
-    fn twice() -> pb::TxnRequest {
+    fn txn_changing_key_repeatedly() -> pb::TxnRequest {
         use pb::request_op::Request;
         let nested = |request| {
             let success = vec![pb::RequestOp { request: Some(request) }];
@@ -250,7 +250,7 @@ mod tests {
             put("b", 7),
             InternalRaftRequest { delete_range: Some(delete), ..Default::default() },
             put("a", 0),
-            InternalRaftRequest { txn: Some(twice()), ..Default::default() },
+            InternalRaftRequest { txn: Some(txn_changing_key_repeatedly()), ..Default::default() },
             InternalRaftRequest { compaction: Some(compaction), ..Default::default() },
         ];
         for (index, mut request) in (1..).zip(requests) {
@@ -259,13 +259,13 @@ mod tests {
             store.apply(&entry).unwrap();
         }
         store.compact_index(100);
-        let mut checkpoint = store.freeze().unwrap();
-        checkpoint.run(&|_| ()).unwrap();
-        store.checkpointed(checkpoint).unwrap();
+        let mut flush = store.freeze().unwrap();
+        flush.run(&|_| ()).unwrap();
+        store.finish_flush(flush).unwrap();
         store
     }
 
-    fn found(store: &Store) -> String {
+    fn first_violation(store: &Store) -> String {
         store
             .verify_pages()
             .and_then(|()| store.verify())
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_store_passes_in_the_midst_of_a_compaction() {
+    fn valid_store_passes_during_compaction() {
         let store = store();
         store.verify_pages().unwrap();
         store.verify().unwrap();
@@ -283,33 +283,33 @@ mod tests {
     }
 
     #[test]
-    fn each_broken_invariant_is_found_by_its_name() {
+    fn each_invariant_violation_is_reported() {
         fn ignore<T>(_: T) {}
-        type Break<'a> = (&'a dyn Fn(&mut Store), &'a str);
-        let breaks: [Break<'_>; 9] = [
-            (&|s| s.s.keys.tombstone(b"b", Rev { main: 9, sub: 0 }), "the index has"),
-            (&|s| ignore(s.s.keys.put(b"new", Rev { main: 4, sub: 1 })), "the index has"),
+        type Case<'a> = (&'a dyn Fn(&mut Store), &'a str);
+        let cases: [Case<'_>; 9] = [
+            (&|s| s.state.keys.tombstone(b"b", Rev { main: 9, sub: 0 }), "the index has"),
+            (&|s| ignore(s.state.keys.put(b"new", Rev { main: 4, sub: 1 })), "the index has"),
             (&|s| s.with_lease(7, |lease| ignore(lease.keys.remove(b"b".as_slice()))), "is not attached to it"),
             (
                 &|s| s.with_lease(7, |l| ignore(l.keys.insert(b"a".as_slice(), crate::applied::Attached))),
                 "leases have 2",
             ),
             (&|s| ignore(s.attached.insert(b"b".as_slice(), 8)), "key-to-lease map does not match"),
-            (&|s| Arc::make_mut(&mut s.s.conf_state).voters.push(5), "the raft configuration has"),
-            (&|s| s.s.revision = 5, "the current revision is 5"),
-            (&|s| s.s.cluster_version = Some("3.7.0".into()), "the cluster version would be different"),
-            (&|s| ignore(Arc::make_mut(&mut s.s.alarms).insert((1, 1))), "the alarms would be different"),
+            (&|s| Arc::make_mut(&mut s.state.conf_state).voters.push(5), "the raft configuration has"),
+            (&|s| s.state.revision = 5, "the current revision is 5"),
+            (&|s| s.state.cluster_version = Some("3.7.0".into()), "the cluster version would be different"),
+            (&|s| ignore(Arc::make_mut(&mut s.state.alarms).insert((1, 1))), "the alarms would be different"),
         ];
-        for (number, (break_it, name)) in breaks.iter().enumerate() {
+        for (number, (corrupt, name)) in cases.iter().enumerate() {
             let mut store = store();
-            break_it(&mut store);
-            let text = found(&store);
+            corrupt(&mut store);
+            let text = first_violation(&store);
             assert!(text.contains(name), "{number}: {text}");
         }
     }
 
     #[test]
-    fn a_record_that_does_not_count_on_is_found() {
+    fn record_with_wrong_version_is_reported() {
         let mut store = store();
         let kv = KeyValue { key: "a".into(), create_revision: 6, mod_revision: 6, version: 4, ..KeyValue::default() };
         let record = crate::backend::Record { tombstone: false, value: kv.encode_to_vec().into() };
@@ -317,17 +317,17 @@ mod tests {
         let mut batch = crate::index::Batch::default();
         let everything = Bytes::from_static(&[0]);
         let keys: Vec<Bytes> =
-            store.s.keys.all(Span { key: &everything, end: &everything }).map(|(key, _)| text(key)).collect();
+            store.state.keys.all(Span { key: &everything, end: &everything }).map(|(key, _)| text(key)).collect();
         assert_eq!(keys, ["a", "b", "c"]);
         // Rebuild the index from the records, as a restart would.
-        store.s.keys = Default::default();
-        let mut revisions = store.s.backend.revisions(Rev::default()).unwrap();
+        store.state.keys = Default::default();
+        let mut revisions = store.state.backend.revisions(Rev::default()).unwrap();
         while let Some((rev, tombstone, value)) = revisions.advance().unwrap() {
             let kv = decode_kv(&value).unwrap();
             let version = if tombstone { 0 } else { kv.version };
             batch.push(&kv.key, Item { rev, created: if tombstone { 0 } else { kv.create_revision }, version });
         }
-        store.s.keys.restore(&mut batch);
+        store.state.keys.restore(&mut batch);
         let text = store.verify().unwrap_err().to_string();
         assert!(text.contains("has version 4"), "{text}");
     }

@@ -35,7 +35,7 @@ pub struct Timer {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum Location {
     Free,
     Slot { level: usize, slot: usize },
     Ready,
@@ -45,7 +45,7 @@ enum Place {
 struct Entry<T> {
     deadline: u64,
     item: T,
-    place: Place,
+    location: Location,
     /// Incremented each time the entry is released, to detect stale handles.
     generation: u32,
     /// Links in the slot's doubly linked list. In a free entry, `next` points to the next free entry.
@@ -56,7 +56,7 @@ struct Entry<T> {
 #[derive(Clone, Copy, Debug)]
 struct Level {
     /// Bitmap of the nonempty slots.
-    taken: u64,
+    occupied: u64,
     heads: [u32; SLOTS],
 }
 
@@ -75,7 +75,7 @@ impl<T: Copy + Ord> Default for Wheel<T> {
     fn default() -> Wheel<T> {
         Wheel {
             elapsed: 0,
-            levels: [Level { taken: 0, heads: [NONE; SLOTS] }; LEVELS],
+            levels: [Level { occupied: 0, heads: [NONE; SLOTS] }; LEVELS],
             ready: BTreeSet::new(),
             entries: Vec::new(),
             free: NONE,
@@ -87,7 +87,7 @@ impl<T: Copy + Ord> Wheel<T> {
     /// Sets a timer; `deadline_ms` may have passed already.
     pub fn insert(&mut self, deadline_ms: u64, item: T) -> Timer {
         let index = self.allocate(deadline_ms, item);
-        self.place(index);
+        self.link(index);
         Timer { index, generation: self.entries[index as usize].generation }
     }
 
@@ -95,9 +95,9 @@ impl<T: Copy + Ord> Wheel<T> {
     pub fn rearm(&mut self, timer: Timer, deadline_ms: u64) -> bool {
         let found = self.is_set(timer);
         if found {
-            self.displace(timer.index);
+            self.unlink(timer.index);
             self.entries[timer.index as usize].deadline = deadline_ms;
-            self.place(timer.index);
+            self.link(timer.index);
         }
         found
     }
@@ -106,7 +106,7 @@ impl<T: Copy + Ord> Wheel<T> {
     pub fn cancel(&mut self, timer: Timer) -> bool {
         let found = self.is_set(timer);
         if found {
-            self.displace(timer.index);
+            self.unlink(timer.index);
             self.release(timer.index);
         }
         found
@@ -115,8 +115,8 @@ impl<T: Copy + Ord> Wheel<T> {
     /// Cancels all timers.
     pub fn clear(&mut self) {
         for index in 0..self.entries.len() as u32 {
-            if self.entries[index as usize].place != Place::Free {
-                self.displace(index);
+            if self.entries[index as usize].location != Location::Free {
+                self.unlink(index);
                 self.release(index);
             }
         }
@@ -149,7 +149,7 @@ impl<T: Copy + Ord> Wheel<T> {
     fn advance(&mut self, now_ms: u64, enough: usize) {
         while self.ready.len() < enough {
             match self.earliest() {
-                Some((level, slot)) if self.slot_start(level, slot) <= now_ms => self.open(level, slot),
+                Some((level, slot)) if self.slot_start(level, slot) <= now_ms => self.cascade(level, slot),
                 _ => {
                     self.elapsed = self.elapsed.max(now_ms);
                     return;
@@ -159,20 +159,20 @@ impl<T: Copy + Ord> Wheel<T> {
     }
 
     /// Moves the timers of the earliest occupied slot to lower levels or to `ready`.
-    fn open(&mut self, level: usize, slot: usize) {
+    fn cascade(&mut self, level: usize, slot: usize) {
         self.elapsed = self.slot_start(level, slot);
-        self.levels[level].taken &= !(1 << slot);
+        self.levels[level].occupied &= !(1 << slot);
         let mut index = std::mem::replace(&mut self.levels[level].heads[slot], NONE);
         while index != NONE {
             let next = self.entries[index as usize].next;
-            self.place(index);
+            self.link(index);
             index = next;
         }
     }
 
     fn earliest(&self) -> Option<(usize, usize)> {
-        let level = self.levels.iter().position(|level| level.taken != 0)?;
-        Some((level, self.levels[level].taken.trailing_zeros() as usize))
+        let level = self.levels.iter().position(|level| level.occupied != 0)?;
+        Some((level, self.levels[level].occupied.trailing_zeros() as usize))
     }
 
     /// Returns the start time of a future slot, in milliseconds.
@@ -184,33 +184,33 @@ impl<T: Copy + Ord> Wheel<T> {
     }
 
     /// Links an entry into the slot for its deadline, or into `ready` if it is due.
-    fn place(&mut self, index: u32) {
+    fn link(&mut self, index: u32) {
         let Entry { deadline, item, .. } = self.entries[index as usize];
         if deadline <= self.elapsed {
-            self.entries[index as usize].place = Place::Ready;
+            self.entries[index as usize].location = Location::Ready;
             self.ready.insert((deadline, item, index));
             return;
         }
         let level = (deadline ^ self.elapsed).ilog2() as usize / SLOT_BITS;
         let slot = (deadline >> (level * SLOT_BITS)) as usize % SLOTS;
-        self.levels[level].taken |= 1 << slot;
+        self.levels[level].occupied |= 1 << slot;
         let next = std::mem::replace(&mut self.levels[level].heads[slot], index);
         if next != NONE {
             self.entries[next as usize].prev = index;
         }
         let entry = &mut self.entries[index as usize];
-        (entry.place, entry.prev, entry.next) = (Place::Slot { level, slot }, NONE, next);
+        (entry.location, entry.prev, entry.next) = (Location::Slot { level, slot }, NONE, next);
     }
 
     /// Removes an entry from its slot's list or from `ready`.
-    fn displace(&mut self, index: u32) {
-        let Entry { deadline, item, place, prev, next, .. } = self.entries[index as usize];
-        match place {
-            Place::Free => {}
-            Place::Ready => {
+    fn unlink(&mut self, index: u32) {
+        let Entry { deadline, item, location, prev, next, .. } = self.entries[index as usize];
+        match location {
+            Location::Free => {}
+            Location::Ready => {
                 self.ready.remove(&(deadline, item, index));
             }
-            Place::Slot { level, slot } => {
+            Location::Slot { level, slot } => {
                 if next != NONE {
                     self.entries[next as usize].prev = prev;
                 }
@@ -220,7 +220,7 @@ impl<T: Copy + Ord> Wheel<T> {
                 }
                 self.levels[level].heads[slot] = next;
                 if next == NONE {
-                    self.levels[level].taken &= !(1 << slot);
+                    self.levels[level].occupied &= !(1 << slot);
                 }
             }
         }
@@ -228,7 +228,7 @@ impl<T: Copy + Ord> Wheel<T> {
 
     fn is_set(&self, timer: Timer) -> bool {
         let entry = self.entries.get(timer.index as usize);
-        entry.is_some_and(|e| e.generation == timer.generation && e.place != Place::Free)
+        entry.is_some_and(|e| e.generation == timer.generation && e.location != Location::Free)
     }
 
     /// Allocates an unlinked entry and returns its index.
@@ -241,13 +241,13 @@ impl<T: Copy + Ord> Wheel<T> {
         }
         let index = self.entries.len() as u32;
         assert!(index < NONE, "too many timers: the limit is 2^32 - 1");
-        self.entries.push(Entry { deadline, item, place: Place::Free, generation: 0, prev: NONE, next: NONE });
+        self.entries.push(Entry { deadline, item, location: Location::Free, generation: 0, prev: NONE, next: NONE });
         index
     }
 
     fn release(&mut self, index: u32) {
         let entry = &mut self.entries[index as usize];
-        entry.place = Place::Free;
+        entry.location = Location::Free;
         entry.generation = entry.generation.wrapping_add(1);
         entry.next = std::mem::replace(&mut self.free, index);
     }
@@ -351,11 +351,11 @@ mod tests {
             let bound = self.wheel.next_deadline();
             assert_eq!(bound.is_some(), first.is_some());
             assert!(bound <= first, "next_deadline {bound:?} is later than the first deadline {first:?}");
-            let set = self.wheel.entries.iter().filter(|e| e.place != Place::Free).count();
+            let set = self.wheel.entries.iter().filter(|e| e.location != Location::Free).count();
             assert_eq!(set, self.model.len());
             for (level, l) in self.wheel.levels.iter().enumerate() {
                 for (slot, head) in l.heads.iter().enumerate() {
-                    assert_eq!(*head != NONE, l.taken & (1 << slot) != 0);
+                    assert_eq!(*head != NONE, l.occupied & (1 << slot) != 0);
                     assert!(*head == NONE || self.wheel.slot_start(level, slot) > self.wheel.elapsed);
                 }
             }
@@ -366,7 +366,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(400) })]
 
         #[test]
-        fn a_wheel_is_an_ordered_set(steps in prop::collection::vec(steps(), 1..120)) {
+        fn wheel_matches_ordered_set_model(steps in prop::collection::vec(steps(), 1..120)) {
             let mut pair = Pair::default();
             for step in steps {
                 pair.run(step);
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sleeper_wakes_at_most_once_a_level_for_nothing() {
+    fn next_deadline_causes_at_most_one_wakeup_per_level() {
         for deadline in [1, 63, 64, 4_095, 4_096, 123_456_789, 1 << 47, u64::MAX] {
             let mut wheel = Wheel::default();
             wheel.insert(deadline, 0);
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bounded_pop_after_a_leap_opens_only_the_slots_it_needs() {
+    fn limited_pop_after_clock_jump_cascades_only_needed_slots() {
         let mut wheel = Wheel::default();
         for at in 0..10_000_u64 {
             wheel.insert(at * 10, at);
@@ -406,12 +406,12 @@ mod tests {
     }
 
     #[test]
-    fn a_timer_that_is_gone_finds_nothing_though_its_entry_is_used_again() {
+    fn stale_handle_does_not_affect_reused_entry() {
         let mut wheel = Wheel::default();
-        let gone = wheel.insert(5, 'a');
-        assert!(wheel.cancel(gone) && !wheel.cancel(gone));
+        let stale = wheel.insert(5, 'a');
+        assert!(wheel.cancel(stale) && !wheel.cancel(stale));
         let set = wheel.insert(9, 'b');
-        assert!(!wheel.cancel(gone) && !wheel.rearm(gone, 1));
+        assert!(!wheel.cancel(stale) && !wheel.rearm(stale, 1));
         assert_eq!(wheel.pop(9, 9), [(9, 'b')]);
         assert!(!wheel.rearm(set, 20) && wheel.pop(u64::MAX, 9).is_empty());
     }

@@ -3,16 +3,16 @@
 mod world;
 
 use api::pb::etcdserverpb as pb;
-use store::{History as _, Options, Phase, SweepLimit};
+use store::{History as _, Options, CompactionPhase, SweepLimit};
 use world::World;
 
 /// Runs the current compaction to the end of `phase` and returns the number of steps taken.
-fn steps(world: &mut World, phase: Phase, batch: usize) -> usize {
+fn steps(world: &mut World, phase: CompactionPhase, batch: usize) -> usize {
     std::iter::from_fn(|| (world.store.compaction_phase() == Some(phase)).then(|| world.compaction_step(batch))).count()
 }
 
 #[test]
-fn index_and_records_go_in_bounded_steps() {
+fn both_phases_run_in_bounded_steps() {
     let mut world = World::new(Options::default());
     for n in 0..300 {
         world.put(&format!("k{n}"), "v").unwrap();
@@ -20,21 +20,21 @@ fn index_and_records_go_in_bounded_steps() {
     for _ in 0..6400 {
         world.put("hot", "v").unwrap();
     }
-    world.schedule(world.store.header().revision).unwrap();
+    world.schedule_compaction(world.store.header().revision).unwrap();
     // One step removes 100 of the first key's 199 revision chunks, then four steps cover all 301 keys.
-    assert_eq!(steps(&mut world, Phase::Index, 100), 1 + 4);
-    assert_eq!(steps(&mut world, Phase::Records, 100), 6700 / 100);
+    assert_eq!(steps(&mut world, CompactionPhase::Index, 100), 1 + 4);
+    assert_eq!(steps(&mut world, CompactionPhase::Records, 100), 6700 / 100);
     assert_eq!((world.store.counts().compacted, world.store.counts().compactions), (6399, 1));
 }
 
 #[test]
-fn a_key_stays_readable_while_its_history_is_taken_off_in_pieces() {
+fn key_stays_readable_during_incremental_compaction() {
     let mut world = World::new(Options::default());
     for n in 0..2000 {
         world.put("hot", n.to_string()).unwrap();
     }
     // Revision 2 has the value 0.
-    world.schedule(1502).unwrap();
+    world.schedule_compaction(1502).unwrap();
     loop {
         let (applied, _) = world.publish();
         for revision in [1502, 1503, 2001] {
@@ -53,12 +53,12 @@ fn a_key_stays_readable_while_its_history_is_taken_off_in_pieces() {
 
 /// Regression test for simulation seed 293.
 #[test]
-fn a_key_that_comes_back_meanwhile_leaves_no_record_of_its_former_life() {
+fn recreating_key_during_compaction_keeps_no_old_records() {
     let mut world = World::new(Options::default());
     world.put("k", "v").unwrap();
     world.delete("k").unwrap();
     world.put("other", "v").unwrap();
-    world.schedule(4).unwrap();
+    world.schedule_compaction(4).unwrap();
     // This step removes the deleted key from the index.
     world.compaction_step(1000);
     world.put("k", "v").unwrap();
@@ -69,7 +69,7 @@ fn a_key_that_comes_back_meanwhile_leaves_no_record_of_its_former_life() {
 
 /// The expected hash comes from Go etcd 3.7.1.
 #[test]
-fn a_compactions_hash_leaves_out_what_goes_even_if_only_a_tombstone_stays() {
+fn compaction_hash_excludes_removed_records_when_only_tombstone_remains() {
     let mut world = World::new(Options::default());
     world.put("a", "1").unwrap();
     world.compact(2);
@@ -87,16 +87,16 @@ fn with_history() -> World {
 }
 
 #[test]
-fn a_compaction_finishes_and_keeps_its_hash_though_others_were_asked_for_meanwhile() {
+fn running_compaction_keeps_hash_when_others_are_queued() {
     let mut undisturbed = with_history();
     undisturbed.compact(10);
     let expected = undisturbed.hash_kv(10);
 
     let mut world = with_history();
-    world.schedule(10).unwrap();
+    world.schedule_compaction(10).unwrap();
     world.compaction_step(1);
-    world.schedule(20).unwrap();
-    world.schedule(30).unwrap();
+    world.schedule_compaction(20).unwrap();
+    world.schedule_compaction(30).unwrap();
     while !world.compaction_step(1) {}
     assert_eq!(world.hash_kv(10), expected);
     let (_, compacted) = world.hash_kv(30);
@@ -108,45 +108,45 @@ fn a_compaction_finishes_and_keeps_its_hash_though_others_were_asked_for_meanwhi
 }
 
 #[test]
-fn a_sweep_ends_at_its_bytes_and_looks_at_one_record_at_least() {
+fn sweep_respects_byte_limit_but_scans_at_least_one_record() {
     let mut world = World::new(Options::default());
     (0..20).for_each(|_| drop(world.put("k", vec![7; 10_000]).unwrap()));
-    world.schedule(21).unwrap();
-    steps(&mut world, Phase::Index, 1000);
+    world.schedule_compaction(21).unwrap();
+    steps(&mut world, CompactionPhase::Index, 1000);
     let swept = [0, 45_000, usize::MAX].map(|bytes| world.sweep(SweepLimit { records: 1000, bytes }));
     assert_eq!((swept, world.store.compaction_phase()), ([1, 5, 14], None));
 }
 
 /// Returns the hash of all buckets, which covers every record and `finishedCompactRev`.
-fn content(world: &mut World) -> u32 {
+fn backend_hash(world: &mut World) -> u32 {
     world.publish().0.hash(&|_| ()).unwrap()
 }
 
 #[test]
-fn a_sweep_that_was_thawed_or_cut_off_by_a_restart_is_made_again() {
+fn sweep_is_retried_after_aborted_flush_or_restart() {
     let mut undisturbed = with_history();
     undisturbed.compact(30);
     for restarts in [false, true] {
         let mut world = with_history();
-        world.schedule(30).unwrap();
-        steps(&mut world, Phase::Index, 1000);
+        world.schedule_compaction(30).unwrap();
+        steps(&mut world, CompactionPhase::Index, 1000);
         let limit = SweepLimit { records: 7, bytes: usize::MAX };
         world.sweep(limit);
         let refused = world.store.freeze_and_sweep(Some(limit)).unwrap();
-        world.store.thaw(refused);
+        world.store.abort_flush(refused);
         if restarts {
             world = world.restart(Options::default());
         }
-        assert_ne!(content(&mut world), content(&mut undisturbed));
+        assert_ne!(backend_hash(&mut world), backend_hash(&mut undisturbed));
         while !world.compaction_step(7) {}
-        assert_eq!(content(&mut world), content(&mut undisturbed));
+        assert_eq!(backend_hash(&mut world), backend_hash(&mut undisturbed));
         assert!(restarts || world.hash_kv(30) == undisturbed.hash_kv(30), "each record must be hashed exactly once");
         assert_eq!(world.restart(Options::default()).store.compaction_phase(), None);
     }
 }
 
 #[test]
-fn of_one_transactions_records_only_those_that_are_newest_stay() {
+fn compaction_removes_only_overwritten_records_of_a_txn() {
     let mut world = World::new(Options::default());
     world.txn((0..200).map(|n| world::put(&format!("k{n}"), "old")).collect()).unwrap();
     world.txn([0, 1, 64, 130].map(|n| world::put(&format!("k{n}"), "new")).into()).unwrap();
@@ -159,24 +159,24 @@ fn of_one_transactions_records_only_those_that_are_newest_stay() {
 
 /// In this case Go etcd deletes the put's record but keeps the key in its index, so the next read of the key crashes the server (docs/COMPAT.md).
 #[test]
-fn a_key_deleted_and_put_in_one_transaction_outlives_a_compaction_at_its_revision() {
+fn key_deleted_and_put_in_one_txn_survives_compaction() {
     let mut world = World::new(Options::default());
     world.put("n3", "old").unwrap();
     world.txn(vec![world::delete("n", "\0"), world::put("n3", "fresh")]).unwrap();
     world.compact(3);
-    world.checkpoint();
+    world.flush();
     let mut world = world.restart(Options::default());
     let range = pb::RangeRequest { key: "n3".into(), ..Default::default() };
     assert_eq!(world.publish().0.range(&range).unwrap().kvs[0].value, "fresh");
 }
 
 #[test]
-fn a_step_through_the_index_changes_far_fewer_keys_than_it_may_look_at() {
+fn index_step_modifies_fewer_keys_than_it_can_scan() {
     let steps_with = |versions: i64| {
         let mut world = World::new(Options::default());
         (0..640 * versions).for_each(|n| drop(world.put(&format!("k{}", n % 640), "v").unwrap()));
-        world.schedule(1 + 640 * versions).unwrap();
-        steps(&mut world, Phase::Index, 660)
+        world.schedule_compaction(1 + 640 * versions).unwrap();
+        steps(&mut world, CompactionPhase::Index, 660)
     };
     assert_eq!([1, 2].map(steps_with), [1, 640 / 20]);
 }

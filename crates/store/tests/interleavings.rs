@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use store::{Applied, Checkpoint, Options, Published};
+use store::{Applied, Flush, Options, Published};
 use world::World;
 
 const STEPS: i64 = 24;
-const LOOKS: usize = 4;
+const LOADS_PER_READER: usize = 4;
 /// The step at which a compaction is scheduled.
-const COMPACTED: i64 = 6;
+const COMPACTION_STEP: i64 = 6;
 
 /// The expected keys and values, indexed by revision.
 type Expected = Vec<BTreeMap<String, String>>;
@@ -59,7 +59,7 @@ fn check(applied: &Applied, expected: &Expected) {
 fn read(published: &Published, expected: &Expected) -> Vec<Arc<Applied>> {
     let mut held = Vec::new();
     let mut last: Arc<Applied> = published.load_full();
-    for _ in 0..LOOKS {
+    for _ in 0..LOADS_PER_READER {
         check(&last, expected);
         let next = published.load_full();
         assert!(next.revision() >= last.revision() && next.index() >= last.index(), "the published revision or index went backward");
@@ -72,7 +72,7 @@ fn read(published: &Published, expected: &Expected) -> Vec<Arc<Applied>> {
 }
 
 /// Body of the thread that runs flushes.
-fn checkpointer(jobs: &Receiver<Checkpoint>, done: &Sender<Checkpoint>) {
+fn flush_worker(jobs: &Receiver<Flush>, done: &Sender<Flush>) {
     while let Ok(mut job) = jobs.recv() {
         job.run(&|_| thread::yield_now()).unwrap();
         if done.send(job).is_err() {
@@ -82,13 +82,13 @@ fn checkpointer(jobs: &Receiver<Checkpoint>, done: &Sender<Checkpoint>) {
 }
 
 /// Mimics the apply thread: applies entries, publishes, starts a flush when none is running, and completes finished flushes.
-fn story() {
+fn scenario() {
     let expected = Arc::new(expected());
     let mut world = World::new(Options { cache_bytes: 0, page_size: Some(1024), ..Options::default() });
     step(&mut world, 0);
     let published = Arc::new(Published::new(world.publish().0));
     let ((jobs, job_queue), (done, done_queue)) = (channel(), channel());
-    let writer = thread::spawn(move || checkpointer(&job_queue, &done));
+    let writer = thread::spawn(move || flush_worker(&job_queue, &done));
     let readers: Vec<_> = (0..2)
         .map(|_| {
             let (published, expected) = (published.clone(), expected.clone());
@@ -98,12 +98,12 @@ fn story() {
     let mut writing = false;
     for n in 1..STEPS {
         step(&mut world, n);
-        if n == COMPACTED {
-            world.schedule(3).unwrap();
+        if n == COMPACTION_STEP {
+            world.schedule_compaction(3).unwrap();
         }
         world.store.compact_index(100);
         if writing && let Ok(job) = done_queue.try_recv() {
-            world.store.checkpointed(job).unwrap();
+            world.store.finish_flush(job).unwrap();
             writing = false;
         }
         if !writing
@@ -116,7 +116,7 @@ fn story() {
         thread::yield_now();
     }
     if writing {
-        world.store.checkpointed(done_queue.recv().unwrap()).unwrap();
+        world.store.finish_flush(done_queue.recv().unwrap()).unwrap();
     }
     drop(jobs);
     writer.join().unwrap();
@@ -129,32 +129,32 @@ fn story() {
 }
 
 /// Runs the scenario under `iterations` schedules per scheduler, derived from `seed`, and counts them in `started`.
-fn orders(seed: u64, many: usize, begun: &Arc<AtomicUsize>) {
+fn explore_schedules(seed: u64, iterations: usize, started: &Arc<AtomicUsize>) {
     let mut config = Config::new();
     config.stack_size = 1 << 20;
-    let begun = begun.clone();
+    let started = started.clone();
     let counted = move || {
-        begun.fetch_add(1, Relaxed);
-        story();
+        started.fetch_add(1, Relaxed);
+        scenario();
     };
     // The PCT scheduler stalls threads for long periods, and the random one switches often. They find different bugs.
-    Runner::new(PctScheduler::new_from_seed(seed, 3, many), config.clone()).run(counted.clone());
-    Runner::new(RandomScheduler::new_from_seed(seed, many), config).run(counted);
+    Runner::new(PctScheduler::new_from_seed(seed, 3, iterations), config.clone()).run(counted.clone());
+    Runner::new(RandomScheduler::new_from_seed(seed, iterations), config).run(counted);
 }
 
 #[test]
-fn a_published_state_never_changes_in_any_order_of_threads() {
-    orders(1, 150, &Arc::default());
+fn published_state_is_stable_under_concurrent_flushes() {
+    explore_schedules(1, 150, &Arc::default());
 }
 
 #[test]
-fn mistakes_that_only_threads_show_are_found() {
+fn concurrency_mutants_are_detected() {
     for mutant in ["pagesTakenFromViews", "publishedBeforeDurable"] {
-        let begun = Arc::default();
+        let started = Arc::default();
         switch_to(Some(mutant)).unwrap();
-        let found = catch_unwind(AssertUnwindSafe(|| orders(2, 1000, &begun)));
+        let found = catch_unwind(AssertUnwindSafe(|| explore_schedules(2, 1000, &started)));
         switch_to(None).unwrap();
         assert!(found.is_err(), "mutant {mutant} was not detected");
-        println!("mutant {mutant} detected in schedule {}", begun.load(Relaxed));
+        println!("mutant {mutant} detected in schedule {}", started.load(Relaxed));
     }
 }

@@ -10,10 +10,10 @@ use store::Options;
 use world::{World, delete, nested};
 
 #[test]
-fn leases_read_back_have_the_minimum_ttl_of_this_start() {
+fn restart_raises_lease_ttls_to_new_minimum() {
     let mut world = World::new(Options { min_lease_ttl: 1, ..Options::default() });
     for ttl in [1, 60] {
-        world.ask(|r| r.lease_grant = Some(pb::LeaseGrantRequest { id: ttl, ttl })).unwrap();
+        world.apply(|r| r.lease_grant = Some(pb::LeaseGrantRequest { id: ttl, ttl })).unwrap();
     }
     let mut world = world.restart(Options { min_lease_ttl: 5, ..Options::default() });
     let (applied, _) = world.publish();
@@ -23,14 +23,14 @@ fn leases_read_back_have_the_minimum_ttl_of_this_start() {
 
 /// The test sets no cluster version, so the store treats it as below 3.6.
 #[test]
-fn remaining_times_are_kept_below_3_6_only_where_the_gate_says_so() {
+fn remaining_ttl_is_persisted_below_3_6_only_with_feature_gate() {
     for (lease_checkpoint_persist, kept) in [(false, 0), (true, 7)] {
         let options = Options { lease_checkpoint_persist, ..Options::default() };
         let mut world = World::new(options.clone());
-        world.ask(|r| r.lease_grant = Some(pb::LeaseGrantRequest { id: 1, ttl: 60 })).unwrap();
+        world.apply(|r| r.lease_grant = Some(pb::LeaseGrantRequest { id: 1, ttl: 60 })).unwrap();
         let checkpoint = pb::LeaseCheckpoint { id: 1, remaining_ttl: 7 };
         let request = pb::LeaseCheckpointRequest { checkpoints: vec![checkpoint] };
-        world.ask(|r| r.lease_checkpoint = Some(request)).unwrap();
+        world.apply(|r| r.lease_checkpoint = Some(request)).unwrap();
         let mut world = world.restart(options);
         let (applied, _) = world.publish();
         let remaining: Vec<_> = applied.leases().map(|(_, lease)| lease.remaining_ttl()).collect();
@@ -55,10 +55,10 @@ fn attached(world: &mut World) -> Vec<(i64, String)> {
 fn puts_and_deletes_read_no_old_values() {
     let mut world = World::new(Options::default());
     for id in [7, 8] {
-        world.ask(|r| r.lease_grant = Some(pb::LeaseGrantRequest { id, ttl: 60 })).unwrap();
+        world.apply(|r| r.lease_grant = Some(pb::LeaseGrantRequest { id, ttl: 60 })).unwrap();
     }
     for (key, lease) in [("a", 7), ("b", 7), ("c", 7), ("d", 7), ("e", 8), ("f", 0), ("g", 0)] {
-        world.ask(|r| r.put = Some(put(key, lease))).unwrap();
+        world.apply(|r| r.put = Some(put(key, lease))).unwrap();
     }
     let mut world = world.restart(Options { cache_bytes: 0, ..Options::default() });
     let length = world.disk.read_whole(Path::new("/db")).unwrap().len() as u64;
@@ -70,7 +70,7 @@ fn puts_and_deletes_read_no_old_values() {
     assert_eq!(attached(&mut world), [(7, "abcd".into()), (8, "e".into())]);
     // Move one key to another lease, detach one, and keep one on the same lease.
     for (key, lease) in [("a", 8), ("b", 0), ("c", 7)] {
-        world.ask(|r| r.put = Some(put(key, lease))).unwrap();
+        world.apply(|r| r.put = Some(put(key, lease))).unwrap();
     }
     assert_eq!(attached(&mut world), [(7, "cd".into()), (8, "ae".into())]);
     // Delete a key and recreate it with another lease in one txn.
@@ -78,12 +78,12 @@ fn puts_and_deletes_read_no_old_values() {
     world.txn(vec![nested(delete("d", "")), nested(again)]).unwrap();
     assert_eq!(attached(&mut world), [(7, "c".into()), (8, "ade".into())]);
     world.txn(vec![delete("e", "g")]).unwrap();
-    world.ask(|r| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: 7 })).unwrap();
+    world.apply(|r| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: 7 })).unwrap();
     assert_eq!(attached(&mut world), [(8, "ad".into())]);
     world.disk.inject(Fault::Heal);
     let left = world.publish().0.range(&all).unwrap().kvs;
     assert_eq!(left.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>(), [b"a", b"b", b"d", b"g"]);
     world.store.verify().unwrap();
-    world.checkpoint();
+    world.flush();
     world.store.verify_restart().unwrap();
 }

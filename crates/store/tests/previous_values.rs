@@ -36,15 +36,15 @@ fn hub(applied: &Applied, start_revision: i64, out: &mut Vec<Effect>) -> Hub {
 }
 
 /// Runs the history reads that the hub requests, and returns the sent events formatted as `kind key revision previous`.
-fn told(hub: &mut Hub, applied: &Arc<Applied>, mut out: Vec<Effect>) -> Vec<String> {
-    let mut told = Vec::new();
+fn sent_events(hub: &mut Hub, applied: &Arc<Applied>, mut out: Vec<Effect>) -> Vec<String> {
+    let mut events = Vec::new();
     while !out.is_empty() {
         let mut next = Vec::new();
         for effect in out {
             match effect {
-                Effect::Send { response, .. } => told.extend(response.events.iter().map(line)),
+                Effect::Send { response, .. } => events.extend(response.events.iter().map(line)),
                 Effect::SendBurst { burst, .. } => {
-                    told.extend(burst.responses().flat_map(|response| response.events).map(|event| line(&event)));
+                    events.extend(burst.responses().flat_map(|response| response.events).map(|event| line(&event)));
                 }
                 Effect::ReadHistory { job } => {
                     hub.handle(Input::HistoryRead(job.run(&**applied).unwrap()), &mut next);
@@ -54,7 +54,7 @@ fn told(hub: &mut Hub, applied: &Arc<Applied>, mut out: Vec<Effect>) -> Vec<Stri
         }
         out = next;
     }
-    told
+    events
 }
 
 fn line(event: &mvccpb::Event) -> String {
@@ -91,7 +91,7 @@ fn change(world: &mut World) {
 }
 
 #[test]
-fn a_watcher_that_is_current_is_told_the_value_one_revision_ago() {
+fn synced_watcher_gets_value_at_previous_revision() {
     let mut world = World::new(Options::default());
     world.store.set_capture_prev(true);
     let (applied, _) = world.publish();
@@ -101,15 +101,15 @@ fn a_watcher_that_is_current_is_told_the_value_one_revision_ago() {
     let mut out = Vec::new();
     hub.handle(Input::Published { revision: applied.revision(), term: 1, changes }, &mut out);
     assert!(out.iter().all(|e| matches!(e, Effect::SendBurst { .. })), "events must be sent without a history read");
-    assert_eq!(told(&mut hub, &applied, out), EXPECTED);
+    assert_eq!(sent_events(&mut hub, &applied, out), EXPECTED);
 }
 
 #[test]
-fn a_watcher_of_the_past_is_told_the_same() {
+fn unsynced_watcher_gets_same_previous_values() {
     let mut world = World::new(Options::default());
     change(&mut world);
     let (applied, _) = world.publish();
     let mut out = Vec::new();
     let mut hub = hub(&applied, 1, &mut out);
-    assert_eq!(told(&mut hub, &applied, out), EXPECTED);
+    assert_eq!(sent_events(&mut hub, &applied, out), EXPECTED);
 }

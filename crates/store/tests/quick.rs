@@ -6,7 +6,7 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use disk::Fault;
 use prost::Message as _;
-use store::{Applied, Options, Ranged};
+use store::{Applied, Options, RangeOutput};
 use world::World;
 
 struct Rng(u64);
@@ -46,7 +46,7 @@ impl Rng {
 }
 
 /// Runs random read-only txns inline and compares each result with [`Applied::read_txn`]. Returns how many were served inline.
-fn quick_txns(applied: &Applied, rng: &mut Rng) -> usize {
+fn check_inline_txns(applied: &Applied, rng: &mut Rng) -> usize {
     let ranges = |rng: &mut Rng| -> Vec<pb::RequestOp> {
         let op = |rng: &mut Rng| pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(rng.request())) };
         (0..rng.below(3)).map(|_| op(rng)).collect()
@@ -56,27 +56,27 @@ fn quick_txns(applied: &Applied, rng: &mut Rng) -> usize {
         let compare = pb::Compare { key: rng.key(), target: 1, target_union: Some(create), ..Default::default() };
         pb::TxnRequest { compare: vec![compare], success: ranges(rng), failure: ranges(rng) }
     });
-    let answered = |r: &pb::TxnRequest| match applied.quick_read_txn(r) {
-        Some(quick) => {
-            assert_eq!(quick.map_err(|e| e.to_string()), applied.read_txn(r).map_err(|e| e.to_string()), "{r:?}");
+    let served = |r: &pb::TxnRequest| match applied.try_read_txn_inline(r) {
+        Some(inline) => {
+            assert_eq!(inline.map_err(|e| e.to_string()), applied.read_txn(r).map_err(|e| e.to_string()), "{r:?}");
             true
         }
         None => false,
     };
-    txns.take(1000).filter(answered).count()
+    txns.take(1000).filter(served).count()
 }
 
 /// Runs random ranges inline and compares each result with [`Applied::range`]. Returns the requests that were served inline.
-fn quick(applied: &Applied, rng: &mut Rng) -> Vec<pb::RangeRequest> {
+fn check_inline_ranges(applied: &Applied, rng: &mut Rng) -> Vec<pb::RangeRequest> {
     let requests = std::iter::repeat_with(|| rng.request()).take(3000);
-    let answered = requests.filter(|r| match applied.quick_range(r) {
-        Some(quick) => {
-            assert_eq!(quick.map_err(|e| e.to_string()), applied.range(r).map_err(|e| e.to_string()), "{r:?}");
+    let served = requests.filter(|r| match applied.try_range_inline(r) {
+        Some(inline) => {
+            assert_eq!(inline.map_err(|e| e.to_string()), applied.range(r).map_err(|e| e.to_string()), "{r:?}");
             true
         }
         None => false,
     });
-    answered.collect()
+    served.collect()
 }
 
 fn history(options: Options) -> (World, Rng) {
@@ -95,21 +95,21 @@ fn history(options: Options) -> (World, Rng) {
 }
 
 #[test]
-fn a_quick_range_is_what_a_range_would_be() {
+fn inline_range_matches_regular_range() {
     let (mut world, mut rng) = history(Options { cache_bytes: 16 << 20, ..Options::default() });
     for stored in [false, true] {
         if stored {
-            world.checkpoint();
+            world.flush();
         }
         let (applied, _) = world.publish();
         // Read all keys to warm the page cache.
         let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
         applied.range(&all).unwrap();
-        let answered = quick(&applied, &mut rng);
-        assert!(answered.iter().filter(|r| r.range_end.is_empty()).count() > 1000, "cached single-key reads must be served inline");
-        assert!(answered.iter().filter(|r| !r.range_end.is_empty()).count() > 100);
-        assert!(quick_txns(&applied, &mut rng) > 100);
-        let short = answered
+        let served = check_inline_ranges(&applied, &mut rng);
+        assert!(served.iter().filter(|r| r.range_end.is_empty()).count() > 1000, "cached single-key reads must be served inline");
+        assert!(served.iter().filter(|r| !r.range_end.is_empty()).count() > 100);
+        assert!(check_inline_txns(&applied, &mut rng) > 100);
+        let short = served
             .iter()
             .all(|r| r.range_end.is_empty() || r.count_only || applied.range(r).unwrap().kvs.len() <= 16);
         assert!(short, "a range of more than 16 keys must not be served inline");
@@ -117,21 +117,21 @@ fn a_quick_range_is_what_a_range_would_be() {
 }
 
 #[test]
-fn what_the_device_would_have_to_bring_is_no_quick_answer() {
+fn range_needing_disk_read_is_not_served_inline() {
     let (mut world, mut rng) = history(Options::default());
     world = world.restart(Options { cache_bytes: 0, ..Options::default() });
-    world.disk.inject(Fault::Cold);
+    world.disk.inject(Fault::ColdCache);
     let (applied, _) = world.publish();
-    let live = |r: &pb::RangeRequest| applied.range(r).is_ok_and(|answer| !r.keys_only && !answer.kvs.is_empty());
-    assert!(!quick(&applied, &mut rng).iter().any(live));
+    let live = |r: &pb::RangeRequest| applied.range(r).is_ok_and(|response| !r.keys_only && !response.kvs.is_empty());
+    assert!(!check_inline_ranges(&applied, &mut rng).iter().any(live));
     let one = pb::RangeRequest { key: "new".into(), ..Default::default() };
     world.put("new", "v").unwrap();
     let (applied, _) = world.publish();
-    assert_eq!(applied.quick_range(&one).unwrap().unwrap().kvs[0].value, "v", "an unflushed key must be served inline");
+    assert_eq!(applied.try_range_inline(&one).unwrap().unwrap().kvs[0].value, "v", "an unflushed key must be served inline");
 }
 
 #[test]
-fn what_takes_long_is_no_quick_answer() {
+fn expensive_range_is_not_served_inline() {
     let mut world = World::new(Options { cache_bytes: 64 << 20, ..Options::default() });
     for n in 0..1000 {
         world.put(&format!("consumed{n:03}"), "v").unwrap();
@@ -142,34 +142,34 @@ fn what_takes_long_is_no_quick_answer() {
         world.put(&format!("large{n}"), vec![b'v'; 20_000]).unwrap();
     }
     let (applied, _) = world.publish();
-    let ask = |key: &str, end: &str, limit| {
+    let is_inline = |key: &str, end: &str, limit| {
         let (key, range_end) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(end.as_bytes()));
-        applied.quick_range(&pb::RangeRequest { key, range_end, limit, ..Default::default() }).is_some()
+        applied.try_range_inline(&pb::RangeRequest { key, range_end, limit, ..Default::default() }).is_some()
     };
-    assert!(!ask("consumed", "consumee", 1), "skipping 1000 deleted keys is too expensive to run inline");
-    assert!(ask("consumed998", "consumee", 1));
-    assert!(!ask("large", "largf", 0), "160 kB of values exceeds the inline budget");
-    assert!(ask("large", "largf", 2));
-    assert!(ask("large3", "", 0));
+    assert!(!is_inline("consumed", "consumee", 1), "skipping 1000 deleted keys is too expensive to run inline");
+    assert!(is_inline("consumed998", "consumee", 1));
+    assert!(!is_inline("large", "largf", 0), "160 kB of values exceeds the inline budget");
+    assert!(is_inline("large", "largf", 2));
+    assert!(is_inline("large3", "", 0));
 }
 
 /// Ascending key order is the index order, so it needs no sort (`IsDefaultOrdering` in Go etcd).
 #[test]
-fn a_few_keys_in_their_own_order_are_a_quick_answer() {
+fn small_limit_in_default_order_is_served_inline() {
     let (mut world, _) = history(Options { cache_bytes: 64 << 20, ..Options::default() });
     let (applied, _) = world.publish();
-    let ask = |sort_order, sort_target| {
+    let is_inline = |sort_order, sort_target| {
         let all = Bytes::from_static(&[0]);
         let r = pb::RangeRequest { key: all.clone(), range_end: all, limit: 2, sort_order, ..Default::default() };
-        applied.quick_range(&pb::RangeRequest { sort_target, ..r }).is_some()
+        applied.try_range_inline(&pb::RangeRequest { sort_target, ..r }).is_some()
     };
-    assert!(ask(0, 0) && ask(1, 0) && ask(0, 3));
-    assert!(!ask(2, 0) && !ask(1, 3));
+    assert!(is_inline(0, 0) && is_inline(1, 0) && is_inline(0, 3));
+    assert!(!is_inline(2, 0) && !is_inline(1, 3));
 }
 
 /// For any request that RangeStream accepts, the concatenated chunks equal the regular range.
 #[test]
-fn a_stream_is_what_a_range_would_be() {
+fn range_stream_matches_regular_range() {
     let (mut world, mut rng) = history(Options::default());
     let (applied, _) = world.publish();
     let mut streamed = 0;
@@ -180,23 +180,23 @@ fn a_stream_is_what_a_range_would_be() {
             kvs.extend(chunk.kvs);
             chunks += 1;
         }
-        assert_eq!(kvs, applied.range(&r).map(|whole| whole.kvs).unwrap_or_default(), "{r:?}");
+        assert_eq!(kvs, applied.range(&r).map(|expected| expected.kvs).unwrap_or_default(), "{r:?}");
         streamed += usize::from(chunks > 1);
     }
     assert!(streamed > 50, "only {streamed} streams had more than one chunk");
 }
 
 #[test]
-fn a_stream_keeps_its_revision_across_states_until_it_is_compacted() {
+fn range_stream_keeps_its_revision_until_compacted() {
     let mut world = World::new(Options::default());
     for n in 0..40 {
         world.put(&format!("{n:02}"), "old").unwrap();
     }
     let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..pb::RangeRequest::default() };
     let (applied, _) = world.publish();
-    let whole = applied.range(&all).unwrap();
+    let expected = applied.range(&all).unwrap();
     let [mut stream, mut overtaken] = [(); 2].map(|()| applied.range_stream(&all, 500).unwrap());
-    let mut chunks = vec![stream.quick_chunk(&applied).expect("a chunk of ten small keys must be served inline").unwrap()];
+    let mut chunks = vec![stream.try_next_chunk_inline(&applied).expect("a chunk of ten small keys must be served inline").unwrap()];
     while !stream.is_done() {
         world.put("39", "new").unwrap();
         world.put("385", "new").unwrap();
@@ -204,7 +204,7 @@ fn a_stream_keeps_its_revision_across_states_until_it_is_compacted() {
         chunks.extend(stream.next_chunk(&world.publish().0, &|_| ()).unwrap());
     }
     let kvs = chunks.iter().flat_map(|chunk| chunk.kvs.clone()).collect();
-    assert_eq!(pb::RangeResponse { kvs, ..chunks.pop().unwrap() }, whole);
+    assert_eq!(pb::RangeResponse { kvs, ..chunks.pop().unwrap() }, expected);
     world.compact(applied.revision() + 1);
     let failed = overtaken.next_chunk(&world.publish().0, &|_| ());
     assert!(matches!(failed, Err(store::Error::Refused(api::Error::Compacted))), "{failed:?}");
@@ -212,26 +212,26 @@ fn a_stream_keeps_its_revision_across_states_until_it_is_compacted() {
 
 /// Records are stored in revision order, so reading them in that order touches each page once, regardless of key order.
 #[test]
-fn a_list_reads_its_records_as_they_were_written() {
+fn range_reads_records_in_revision_order() {
     let mut world = World::new(Options::default());
     for n in 0..500_usize {
         let scattered = n * 7 % 500;
         world.put(&format!("{scattered:03}"), vec![b'v'; n]).unwrap();
     }
-    world.checkpoint();
+    world.flush();
     let (applied, _) = world.publish();
     let read = std::cell::RefCell::new(Vec::new());
     let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..pb::RangeRequest::default() };
     // Index work is reported as 8 KiB, more than any record here, which distinguishes it from record reads.
     let (is_record, steps) = (|bytes| bytes < 8 << 10, std::cell::Cell::new(0));
-    let note = |bytes| {
+    let record_cost = |bytes| {
         match is_record(bytes) {
             true => read.borrow_mut().push(bytes),
             false => steps.set(steps.get() + 1),
         }
         true
     };
-    let listed = applied.unhurried_range(&all, &note).unwrap().kvs;
+    let listed = applied.range_throttled(&all, &record_cost).unwrap().kvs;
     assert!(listed.is_sorted_by_key(|kv| kv.key.clone()) && listed.len() == 500);
     assert!(
         read.borrow().is_sorted() && read.borrow().len() == 500,
@@ -239,10 +239,10 @@ fn a_list_reads_its_records_as_they_were_written() {
     );
     assert!(steps.get() >= 4 * 500 / 256, "finding, listing, sorting and allocating must all yield: {steps:?}");
     // A canceled range stops reading records.
-    let looked = std::cell::Cell::new(0);
-    let is_awaited = |bytes| !is_record(bytes) || looked.replace(looked.get() + 1) < 10;
-    let given_up = applied.unhurried_range(&all, &is_awaited);
-    assert!(matches!(given_up, Err(store::Error::Refused(api::Error::Canceled))) && looked.get() == 11, "{given_up:?}");
+    let records_read = std::cell::Cell::new(0);
+    let cancel_check = |bytes| !is_record(bytes) || records_read.replace(records_read.get() + 1) < 10;
+    let canceled = applied.range_throttled(&all, &cancel_check);
+    assert!(matches!(canceled, Err(store::Error::Refused(api::Error::Canceled))) && records_read.get() == 11, "{canceled:?}");
 }
 
 /// Returns a store with thousands of puts in random key order, some flushed and some still in the overlay.
@@ -253,37 +253,37 @@ fn many_keys() -> (World, Rng) {
         let bytes = if n % 500 == 0 { 100_000 } else { rng.below(100) as usize };
         world.put(&key, vec![n as u8; bytes]).unwrap();
         if n == 2500 {
-            world.checkpoint();
+            world.flush();
         }
     }
     (world, rng)
 }
 
 #[test]
-fn a_range_for_the_wire_is_what_a_range_would_be_encoded_as() {
+fn encoded_range_matches_encoding_of_regular_range() {
     let (mut world, mut rng) = many_keys();
     let (applied, _) = world.publish();
     let mut large = 0;
     for n in 0..600 {
         let r = rng.request();
         let r = pb::RangeRequest { limit: r.limit * 20, revision: r.revision * 5 - n % 2, ..r };
-        let wire = applied.range_for_the_wire(&r, &|_| true).map(|ranged| match ranged {
-            Ranged::Small(range) => range.encode_to_vec(),
-            Ranged::Large(mut encoded) => {
+        let wire = applied.range_encoded(&r, &|_| true).map(|output| match output {
+            RangeOutput::Small(range) => range.encode_to_vec(),
+            RangeOutput::Large(mut encoded) => {
                 large += 1;
                 encoded.take(usize::MAX)
             }
         });
-        let whole = applied.range(&r).map(|range| range.encode_to_vec());
-        assert!(wire.map_err(|e| e.to_string()) == whole.map_err(|e| e.to_string()), "{r:?}");
+        let expected = applied.range(&r).map(|range| range.encode_to_vec());
+        assert!(wire.map_err(|e| e.to_string()) == expected.map_err(|e| e.to_string()), "{r:?}");
     }
     assert!(large > 50, "{large}");
 }
 
 #[test]
-fn a_list_that_nobody_waits_for_ends() {
+fn encoded_range_stops_when_canceled() {
     let (applied, _) = many_keys().0.publish();
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    let outcome = applied.range_for_the_wire(&all, &|_| false);
-    assert!(matches!(outcome, Err(store::Error::Refused(api::Error::Canceled))), "{outcome:?}");
+    let result = applied.range_encoded(&all, &|_| false);
+    assert!(matches!(result, Err(store::Error::Refused(api::Error::Canceled))), "{result:?}");
 }

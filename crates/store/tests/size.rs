@@ -18,7 +18,7 @@ fn sizes(store: &Store) -> (i64, i64) {
 }
 
 #[test]
-fn revisions_that_were_compacted_again_do_not_count() {
+fn compacted_revisions_do_not_count_toward_size() {
     let mut world = World::new(options());
     for n in 0..4000 {
         world.put(&format!("k{}", n % 10), vec![b'v'; VALUE]).unwrap();
@@ -27,7 +27,7 @@ fn revisions_that_were_compacted_again_do_not_count() {
         }
         // Flush after every 16 MiB of changes, as a member does.
         if world.store.overlay_bytes() > 16 << 20 {
-            world.checkpoint();
+            world.flush();
         }
         let (size, _) = sizes(&world.store);
         assert!(size < QUOTA / 4, "{size} bytes after {n} puts");
@@ -35,13 +35,13 @@ fn revisions_that_were_compacted_again_do_not_count() {
 }
 
 #[test]
-fn what_waits_counts_as_it_will_in_the_file() {
+fn unflushed_size_approximates_flushed_size() {
     let mut world = World::new(options());
     for n in 0..100 {
         world.put(&format!("k{n}"), vec![b'v'; VALUE]).unwrap();
     }
     let (waiting, waiting_in_use) = sizes(&world.store);
-    world.checkpoint();
+    world.flush();
     let (written, written_in_use) = sizes(&world.store);
     let near = |a: i64, b: i64| (a - b).abs() < b / 4;
     assert!(waiting > 100 * VALUE as i64, "{waiting}");
@@ -57,7 +57,7 @@ fn deletions_add_nothing_and_free_pages_are_filled_first() {
     for n in 0..100 {
         world.put(&format!("k{n}"), vec![b'v'; VALUE]).unwrap();
     }
-    world.checkpoint();
+    world.flush();
     let (full, _) = sizes(&world.store);
     for n in 0..100 {
         world.delete(&format!("k{n}")).unwrap();
@@ -65,7 +65,7 @@ fn deletions_add_nothing_and_free_pages_are_filled_first() {
     world.put("last", "v").unwrap();
     world.compact(world.store.header().revision);
     assert!(sizes(&world.store).0 <= full + (64 << 10), "100 deletions must not grow the size significantly");
-    world.checkpoint();
+    world.flush();
     let (mark, in_use) = sizes(&world.store);
     assert!(in_use < full / 4, "{in_use} bytes in use");
     for n in 0..50 {
@@ -75,15 +75,15 @@ fn deletions_add_nothing_and_free_pages_are_filled_first() {
 }
 
 #[test]
-fn what_a_checkpoint_is_writing_counts_once() {
+fn running_flush_is_not_counted_twice() {
     let mut world = World::new(options());
     for n in 0..100 {
         world.put(&format!("k{n}"), vec![b'v'; VALUE]).unwrap();
     }
     let before = sizes(&world.store);
-    let mut checkpoint = world.store.freeze().unwrap();
+    let mut flush = world.store.freeze().unwrap();
     assert!(sizes(&world.store).0 - before.0 < 4096, "freezing must not change the size");
-    checkpoint.run(&|_| ()).unwrap();
+    flush.run(&|_| ()).unwrap();
     assert!(sizes(&world.store).0 - before.0 < 4096, "the size must not change before finish_flush");
-    world.store.checkpointed(checkpoint).unwrap();
+    world.store.finish_flush(flush).unwrap();
 }

@@ -29,7 +29,7 @@ struct Transport {
 
 impl Transport {
     /// Executes the hub's effects until it produces no more.
-    fn work(&mut self, hub: &mut Hub, world: &mut World, mut out: Vec<Effect>) {
+    fn run_effects(&mut self, hub: &mut Hub, world: &mut World, mut out: Vec<Effect>) {
         while !out.is_empty() {
             let mut next = Vec::new();
             for effect in out {
@@ -66,13 +66,13 @@ impl Transport {
 fn put(world: &mut World, n: usize) {
     world.put(&format!("k{}", n % 50), vec![b'v'; VALUE]).unwrap();
     if world.store.overlay_bytes() > 8 << 20 {
-        world.checkpoint();
+        world.flush();
     }
 }
 
 /// Half of the watchers start at old revisions, and the other half fall behind new writes. Memory stays bounded while no client reads, and all events arrive once reading resumes.
 #[test]
-fn t18_slow_watchers_hold_memory_within_the_limit() {
+fn slow_watchers_stay_within_memory_limit() {
     let mut world = World::new(Options { cache_bytes: 1 << 20, ..Options::default() });
     (0..PUTS / 2).for_each(|n| put(&mut world, n));
     let (applied, _) = world.publish();
@@ -100,36 +100,36 @@ fn t18_slow_watchers_hold_memory_within_the_limit() {
         };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         hub.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut out);
-        transport.work(&mut hub, &mut world, out);
+        transport.run_effects(&mut hub, &mut world, out);
     }
     // The clients read the `created` responses and then stop reading.
     let mut out = Vec::new();
     for (stream, waiting) in &mut transport.waiting {
-        let answers = waiting.extract_if(.., |response| response.created).count();
-        hub.handle(Input::Credit { stream: *stream, n: answers }, &mut out);
+        let created = waiting.extract_if(.., |response| response.created).count();
+        hub.handle(Input::Credit { stream: *stream, n: created }, &mut out);
     }
-    transport.work(&mut hub, &mut world, out);
+    transport.run_effects(&mut hub, &mut world, out);
     let limit = STREAMS as usize * (OUTBOX_BYTES + ONE_READ);
-    let mut most = 0;
+    let mut peak = 0;
     for n in PUTS / 2..PUTS {
         put(&mut world, n);
         let (applied, changes) = world.publish();
         let mut out = Vec::new();
         hub.handle(Input::Published { revision: applied.revision(), term: 1, changes }, &mut out);
-        transport.work(&mut hub, &mut world, out);
+        transport.run_effects(&mut hub, &mut world, out);
         if n % 250 == 0 {
-            most = most.max(transport.held());
-            assert!(most <= limit, "{most} bytes are buffered for {STREAMS} streams after {n} puts; the limit is {limit}");
+            peak = peak.max(transport.held());
+            assert!(peak <= limit, "{peak} bytes are buffered for {STREAMS} streams after {n} puts; the limit is {limit}");
         }
         assert!(transport.bursts.values().all(|bursts| *bursts <= OUTBOX_MAX));
     }
-    assert!(most > limit / 8, "only {most} bytes were buffered, so the limit was not exercised");
+    assert!(peak > limit / 8, "only {peak} bytes were buffered, so the limit was not exercised");
     assert!(hub.counts().slow > WATCHERS as usize / 2, "only {} watchers are unsynced", hub.counts().slow);
-    read_on(&mut hub, &mut world, &mut transport);
+    resume_reading(&mut hub, &mut world, &mut transport);
 }
 
 /// Resumes reading and checks that every watcher receives every revision exactly once, in order.
-fn read_on(hub: &mut Hub, world: &mut World, transport: &mut Transport) {
+fn resume_reading(hub: &mut Hub, world: &mut World, transport: &mut Transport) {
     let newest = world.publish().0.revision();
     let mut seen: BTreeMap<(StreamId, i64), (i64, i64)> = BTreeMap::new();
     loop {
@@ -149,12 +149,12 @@ fn read_on(hub: &mut Hub, world: &mut World, transport: &mut Transport) {
             }
             hub.handle(Input::Credit { stream, n: responses.len() }, &mut out);
         }
-        transport.work(hub, world, out);
+        transport.run_effects(hub, world, out);
     }
     assert_eq!(seen.len(), WATCHERS as usize);
     for ((stream, watcher), (first, last)) in seen {
-        let (n, present) = (watcher as u64 * STREAMS + stream.0, 2 + PUTS as i64 / 2);
-        let start = if n < WATCHERS / 2 { 2 + watcher } else { present };
+        let (n, current) = (watcher as u64 * STREAMS + stream.0, 2 + PUTS as i64 / 2);
+        let start = if n < WATCHERS / 2 { 2 + watcher } else { current };
         assert_eq!((first, last), (start, newest), "watcher {watcher} of {stream:?}");
     }
 }

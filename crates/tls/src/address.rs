@@ -1,39 +1,39 @@
 //! Checks that a peer's certificate matches its source address, so that a stolen certificate cannot be used from another host (etcd `listener_tls.go`, `checkCertSAN`).
 
-use crate::x509::Names;
+use crate::x509::CertNames;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 /// A reverse DNS lookup function. It may block.
-pub type NamesOf = Arc<dyn Fn(IpAddr) -> Result<Vec<String>, String> + Send + Sync>;
+pub type ReverseLookup = Arc<dyn Fn(IpAddr) -> Result<Vec<String>, String> + Send + Sync>;
 
 /// Checks a certificate's SANs against the remote address. Succeeds if there are no SANs, an IP SAN equals the address, a DNS SAN resolves to it, or a DNS SAN (possibly a wildcard) matches its reverse lookup.
 ///
 /// # Errors
 /// Returns Go's message with a hint that mentions `skip_flag`, the flag that disables this check.
-pub async fn check_address(names: &Names, remote: IpAddr, names_of: &NamesOf, switch: &str) -> Result<(), String> {
+pub async fn check_address(names: &CertNames, remote: IpAddr, reverse_lookup: &ReverseLookup, skip_flag: &str) -> Result<(), String> {
     let remote = remote.to_canonical();
-    let nowhere = names.ips.is_empty() && names.dns.is_empty();
-    if nowhere || names.ips.iter().any(|ip| ip.to_canonical() == remote) {
+    let has_no_sans = names.ips.is_empty() && names.dns.is_empty();
+    if has_no_sans || names.ips.iter().any(|ip| ip.to_canonical() == remote) {
         return Ok(());
     }
-    let cure = format!("issue a certificate that includes {remote} or one of its DNS names, or set {switch}");
+    let hint = format!("issue a certificate that includes {remote} or one of its DNS names, or set {skip_flag}");
     if names.dns.is_empty() {
-        return Err(format!("{}: {cure}", names.mismatch(&remote.to_string())));
+        return Err(format!("{}: {hint}", names.mismatch(&remote.to_string())));
     }
-    match is_named(&names.dns, remote, names_of).await {
+    match is_host_in_dns(&names.dns, remote, reverse_lookup).await {
         Ok(true) => Ok(()),
-        Ok(false) => Err(format!("{}: {cure}", strange(names, remote, ""))),
-        Err(why) => Err(format!("{}: {cure}", strange(names, remote, &format!(" ({why})")))),
+        Ok(false) => Err(format!("{}: {hint}", dns_mismatch_error(names, remote, ""))),
+        Err(reason) => Err(format!("{}: {hint}", dns_mismatch_error(names, remote, &format!(" ({reason})")))),
     }
 }
 
-fn strange(names: &Names, remote: IpAddr, why: &str) -> String {
+fn dns_mismatch_error(names: &CertNames, remote: IpAddr, reason: &str) -> String {
     let remote = go::quote(remote.to_string());
-    format!("tls: {remote} does not match any of DNSNames {}{why}", go::quote_all(&names.dns))
+    format!("tls: {remote} does not match any of DNSNames {}{reason}", go::quote_all(&names.dns))
 }
 
-async fn is_named(names: &[String], remote: IpAddr, names_of: &NamesOf) -> Result<bool, String> {
+async fn is_host_in_dns(names: &[String], remote: IpAddr, reverse_lookup: &ReverseLookup) -> Result<bool, String> {
     let mut failure = None;
     for name in names.iter().filter(|name| !name.starts_with("*.")) {
         match tokio::net::lookup_host((name.as_str(), 0)).await {
@@ -42,24 +42,24 @@ async fn is_named(names: &[String], remote: IpAddr, names_of: &NamesOf) -> Resul
                     return Ok(true);
                 }
             }
-            Err(e) => failure = Some(format!("lookup {name}: {}", go::os_text(&e))),
+            Err(e) => failure = Some(format!("lookup {name}: {}", go::format_os_error(&e))),
         }
     }
-    let names_of = names_of.clone();
-    let reverse = tokio::task::spawn_blocking(move || names_of(remote)).await.map_err(|e| e.to_string())?;
+    let reverse_lookup = reverse_lookup.clone();
+    let reverse = tokio::task::spawn_blocking(move || reverse_lookup(remote)).await.map_err(|e| e.to_string())?;
     match reverse {
-        Ok(found) if found.iter().any(|own| names.iter().any(|name| matches(name, own))) => Ok(true),
+        Ok(found) if found.iter().any(|hostname| names.iter().any(|name| matches(name, hostname))) => Ok(true),
         Ok(_) => failure.map_or(Ok(false), Err),
-        Err(why) => Err(why),
+        Err(reason) => Err(reason),
     }
 }
 
 /// Returns whether a DNS SAN, which may be `*.domain`, matches a host name, which may have a trailing dot.
-fn matches(name: &str, own: &str) -> bool {
-    let own = own.strip_suffix('.').unwrap_or(own);
+fn matches(name: &str, hostname: &str) -> bool {
+    let hostname = hostname.strip_suffix('.').unwrap_or(hostname);
     match name.strip_prefix('*') {
-        Some(domain) if domain.starts_with('.') => own.ends_with(domain),
-        _ => own == name,
+        Some(domain) if domain.starts_with('.') => hostname.ends_with(domain),
+        _ => hostname == name,
     }
 }
 
@@ -67,33 +67,33 @@ fn matches(name: &str, own: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn of(ips: &[&str], dns: &[&str]) -> Names {
+    fn sans(ips: &[&str], dns: &[&str]) -> CertNames {
         let ips = ips.iter().map(|ip| ip.parse().expect("invalid address")).collect();
-        Names { common_name: String::new(), dns: dns.iter().map(|d| (*d).to_owned()).collect(), ips }
+        CertNames { common_name: String::new(), dns: dns.iter().map(|d| (*d).to_owned()).collect(), ips }
     }
 
-    async fn check(names: Names, remote: &str, reverse: &[&'static str]) -> Result<(), String> {
+    async fn check(names: CertNames, remote: &str, reverse: &[&'static str]) -> Result<(), String> {
         let reverse: Vec<String> = reverse.iter().map(|name| (*name).to_owned()).collect();
-        let names_of: NamesOf = Arc::new(move |_| Ok(reverse.clone()));
-        check_address(&names, remote.parse().expect("invalid address"), &names_of, "--switch").await
+        let reverse_lookup: ReverseLookup = Arc::new(move |_| Ok(reverse.clone()));
+        check_address(&names, remote.parse().expect("invalid address"), &reverse_lookup, "--switch").await
     }
 
     #[tokio::test]
-    async fn a_certificate_is_for_the_address_it_comes_from() {
+    async fn sans_must_match_remote_address() {
         for (names, remote, reverse) in [
-            (of(&[], &[]), "10.0.0.1", &[][..]),
-            (of(&["10.0.0.1"], &[]), "10.0.0.1", &[]),
-            (of(&["10.0.0.1"], &["x.invalid"]), "::ffff:10.0.0.1", &[]),
-            (of(&[], &["localhost"]), "127.0.0.1", &[]),
-            (of(&["10.0.0.9"], &["*.example.com"]), "10.0.0.1", &["a.b.example.com."]),
-            (of(&[], &["a.invalid", "m1.example.com"]), "10.0.0.1", &["m1.example.com"]),
+            (sans(&[], &[]), "10.0.0.1", &[][..]),
+            (sans(&["10.0.0.1"], &[]), "10.0.0.1", &[]),
+            (sans(&["10.0.0.1"], &["x.invalid"]), "::ffff:10.0.0.1", &[]),
+            (sans(&[], &["localhost"]), "127.0.0.1", &[]),
+            (sans(&["10.0.0.9"], &["*.example.com"]), "10.0.0.1", &["a.b.example.com."]),
+            (sans(&[], &["a.invalid", "m1.example.com"]), "10.0.0.1", &["m1.example.com"]),
         ] {
             assert_eq!(check(names.clone(), remote, reverse).await, Ok(()), "{names:?} {remote}");
         }
-        let refusal = check(of(&["127.0.0.1"], &[]), "10.0.0.1", &[]).await.unwrap_err();
-        assert!(refusal.starts_with("x509: certificate is valid for 127.0.0.1, not 10.0.0.1: issue"), "{refusal}");
-        let refusal = check(of(&[], &["*.example.com"]), "10.0.0.1", &["example.com"]).await.unwrap_err();
+        let error = check(sans(&["127.0.0.1"], &[]), "10.0.0.1", &[]).await.unwrap_err();
+        assert!(error.starts_with("x509: certificate is valid for 127.0.0.1, not 10.0.0.1: issue"), "{error}");
+        let error = check(sans(&[], &["*.example.com"]), "10.0.0.1", &["example.com"]).await.unwrap_err();
         let text = "tls: \"10.0.0.1\" does not match any of DNSNames [\"*.example.com\"]: issue";
-        assert!(refusal.starts_with(text), "{refusal}");
+        assert!(error.starts_with(text), "{error}");
     }
 }

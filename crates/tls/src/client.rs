@@ -1,9 +1,9 @@
 //! The client side of a TLS handshake.
 
-use crate::live::Live;
-use crate::verify::{Findings, Found, Verifier};
-use crate::words::{of_alert, told};
-use crate::x509::{Certificate, Shown};
+use crate::store::CertStore;
+use crate::verify::{VerifyReport, VerifyDetails, Verifier};
+use crate::errors::{alert_text, format_error};
+use crate::x509::{Certificate, CertSummary};
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 /// A TLS connector that always uses the current certificate files.
 #[derive(Debug)]
 pub struct Client {
-    live: Arc<Live>,
+    store: Arc<CertStore>,
     protocols: Vec<Vec<u8>>,
 }
 
@@ -28,31 +28,31 @@ impl Client {
     ///
     /// # Errors
     /// Fails if verification is enabled but there are no trusted CAs.
-    pub fn new(live: Arc<Live>, protocols: &[&str]) -> Result<Client, String> {
+    pub fn new(store: Arc<CertStore>, protocols: &[&str]) -> Result<Client, String> {
         let protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
-        let client = Client { live, protocols };
+        let client = Client { store, protocols };
         client.config("", &Arc::default())?;
         Ok(client)
     }
 
-    fn config(&self, host: &str, findings: &Arc<Findings>) -> Result<Arc<ClientConfig>, String> {
-        let (settings, provider) = (self.live.settings(), self.live.provider());
-        let material = self.live.material();
-        let showing = material.showing.clone();
+    fn config(&self, host: &str, report: &Arc<VerifyReport>) -> Result<Arc<ClientConfig>, String> {
+        let (settings, provider) = (self.store.settings(), self.store.provider());
+        let material = self.store.material();
+        let client_cert = material.client_cert.clone();
         let verifier = Verifier {
             settings: settings.clone(),
-            roots: if settings.skip_verify { None } else { Some(self.live.roots(&material)?) },
+            roots: if settings.skip_verify { None } else { Some(self.store.roots(&material)?) },
             material,
             host: Some(host.to_owned()),
-            findings: findings.clone(),
+            report: report.clone(),
         };
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&settings.versions())
             .map_err(|e| e.to_string())?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match showing {
-            Some(showing) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(showing))),
+        let mut config = match client_cert {
+            Some(client_cert) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client_cert))),
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols.clone_from(&self.protocols);
@@ -68,41 +68,41 @@ impl Client {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        self.shake(host, stream).await.map_err(|failed| failed.text)
+        self.handshake(host, stream).await.map_err(|error| error.text)
     }
 
     /// Performs a handshake like `connect`, but returns a structured error for diagnostics.
     ///
     /// # Errors
     /// Returns Go's message, the kind of failure and the server's certificate.
-    pub async fn shake<S>(&self, host: &str, stream: S) -> Result<ClientStream<S>, Failed>
+    pub async fn handshake<S>(&self, host: &str, stream: S) -> Result<ClientStream<S>, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let settings = self.live.settings();
+        let settings = self.store.settings();
         let host = settings.server_name.as_deref().unwrap_or(host);
         // This name is only used for SNI. rustls sends none for an IP address, so one stands in for names that it rejects.
         let name = ServerName::try_from(host.to_owned()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST).into());
-        let findings = Arc::<Findings>::default();
-        let connector = TlsConnector::from(self.config(host, &findings).map_err(Failed::plain)?);
+        let report = Arc::<VerifyReport>::default();
+        let connector = TlsConnector::from(self.config(host, &report).map_err(HandshakeError::other)?);
         let connected = connector.connect(name, stream).await;
-        connected.map(ClientStream).map_err(|e| Failed::of(&e, findings.take()))
+        connected.map(ClientStream).map_err(|e| HandshakeError::from_io(&e, report.take()))
     }
 }
 
 /// A failed client-side TLS handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failed {
+pub struct HandshakeError {
     /// The error message, as Go formats it.
     pub text: String,
-    pub reason: Reason,
+    pub reason: HandshakeErrorKind,
     /// The certificate that the server presented.
-    pub shown: Option<Shown>,
+    pub peer_cert: Option<CertSummary>,
 }
 
 /// The cause of a handshake failure, used to choose a hint for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reason {
+pub enum HandshakeErrorKind {
     /// The server responded with something other than TLS.
     NotTls,
     /// The server closed the connection without sending an alert.
@@ -110,41 +110,41 @@ pub enum Reason {
     /// The certificate is not signed by a trusted CA.
     UnknownAuthority,
     /// The certificate has expired or is not yet valid.
-    OutOfTime,
+    OutsideValidity,
     /// The certificate is not valid for the requested host.
-    WrongName,
+    HostnameMismatch,
     /// The server sent a TLS alert. Holds Go's description of it.
     Alert(String),
     /// Any other handshake failure.
     Other,
 }
 
-impl Failed {
-    fn plain(text: String) -> Failed {
-        Failed { text, reason: Reason::Other, shown: None }
+impl HandshakeError {
+    fn other(text: String) -> HandshakeError {
+        HandshakeError { text, reason: HandshakeErrorKind::Other, peer_cert: None }
     }
 
-    fn of(e: &io::Error, found: Found) -> Failed {
+    fn from_io(e: &io::Error, details: VerifyDetails) -> HandshakeError {
         let reason = match e.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-            Some(error) => Reason::of(error),
-            None if matches!(e.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => Reason::Closed,
-            None => Reason::Other,
+            Some(error) => HandshakeErrorKind::from_rustls(error),
+            None if matches!(e.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => HandshakeErrorKind::Closed,
+            None => HandshakeErrorKind::Other,
         };
-        Failed {
-            text: found.refusal.unwrap_or_else(|| told(e)),
-            reason: found.reason.unwrap_or(reason),
-            shown: found.shown,
+        HandshakeError {
+            text: details.error.unwrap_or_else(|| format_error(e)),
+            reason: details.reason.unwrap_or(reason),
+            peer_cert: details.peer_cert,
         }
     }
 }
 
-impl Reason {
-    fn of(error: &rustls::Error) -> Reason {
+impl HandshakeErrorKind {
+    fn from_rustls(error: &rustls::Error) -> HandshakeErrorKind {
         use rustls::Error as E;
         match error {
-            E::InvalidMessage(_) => Reason::NotTls,
-            E::AlertReceived(alert) => Reason::Alert(of_alert(*alert)),
-            _ => Reason::Other,
+            E::InvalidMessage(_) => HandshakeErrorKind::NotTls,
+            E::AlertReceived(alert) => HandshakeErrorKind::Alert(alert_text(*alert)),
+            _ => HandshakeErrorKind::Other,
         }
     }
 }
@@ -155,37 +155,37 @@ pub struct ClientStream<S>(tokio_rustls::client::TlsStream<S>);
 
 impl<S> ClientStream<S> {
     /// Returns a summary of the server's leaf certificate.
-    pub fn shown(&self) -> Option<Shown> {
+    pub fn peer_cert(&self) -> Option<CertSummary> {
         let leaf = self.0.get_ref().1.peer_certificates()?.first()?;
         // The certificate already parsed successfully during verification.
-        Certificate::parse(leaf).ok().map(|leaf| leaf.shown())
+        Certificate::parse(leaf).ok().map(|leaf| leaf.summary())
     }
 }
 
-fn in_words<T>(outcome: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-    outcome.map_err(|e| match e.get_ref().is_some_and(|inner| inner.is::<rustls::Error>()) {
-        true => io::Error::new(e.kind(), told(&e)),
+fn with_go_error<T>(poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    poll.map_err(|e| match e.get_ref().is_some_and(|inner| inner.is::<rustls::Error>()) {
+        true => io::Error::new(e.kind(), format_error(&e)),
         false => e,
     })
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ClientStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        in_words(Pin::new(&mut self.0).poll_read(cx, buffer))
+        with_go_error(Pin::new(&mut self.0).poll_read(cx, buffer))
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        in_words(Pin::new(&mut self.0).poll_write(cx, bytes))
+        with_go_error(Pin::new(&mut self.0).poll_write(cx, bytes))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        in_words(Pin::new(&mut self.0).poll_flush(cx))
+        with_go_error(Pin::new(&mut self.0).poll_flush(cx))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        in_words(Pin::new(&mut self.0).poll_shutdown(cx))
+        with_go_error(Pin::new(&mut self.0).poll_shutdown(cx))
     }
 
     fn poll_write_vectored(
@@ -193,7 +193,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        in_words(Pin::new(&mut self.0).poll_write_vectored(cx, parts))
+        with_go_error(Pin::new(&mut self.0).poll_write_vectored(cx, parts))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -18,7 +18,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Maximum number of buffered bytes before the writer waits for the socket. This is the largest packet that Linux sends.
-const GATHERED_MAX: usize = 64 << 10;
+const BUFFER_MAX: usize = 64 << 10;
 
 thread_local! {
     /// A reusable write buffer. One per thread usually suffices, because connections are polled one at a time and sockets rarely block.
@@ -33,7 +33,7 @@ pub struct Cork<S>(Arc<Mutex<Outgoing<S>>>);
 
 /// Wraps `stream` and returns it with its cork handle. The stream is closed when both are dropped.
 pub fn cork<S>(stream: S) -> (Corked<S>, Cork<S>) {
-    let outgoing = Outgoing { stream, is_corked: false, owes_flush: false, gathered: Vec::new(), written: 0 };
+    let outgoing = Outgoing { stream, is_corked: false, needs_flush: false, buffer: Vec::new(), written: 0 };
     let outgoing = Arc::new(Mutex::new(outgoing));
     (Corked(outgoing.clone()), Cork(outgoing))
 }
@@ -43,14 +43,14 @@ impl<S: AsyncWrite + Unpin> Cork<S> {
     ///
     /// # Errors
     /// Returns errors from `connection` or from the socket.
-    pub async fn around<E: From<io::Error>>(self, talk: impl Future<Output = Result<(), E>>) -> Result<(), E> {
-        let mut talk = pin!(talk);
+    pub async fn drive<E: From<io::Error>>(self, connection: impl Future<Output = Result<(), E>>) -> Result<(), E> {
+        let mut connection = pin!(connection);
         poll_fn(|cx| {
             // Also flush before polling. A connection that always has input would otherwise exhaust the task's cooperative budget and starve its writes.
             self.set(true, cx)?;
-            let outcome = talk.as_mut().poll(cx);
+            let result = connection.as_mut().poll(cx);
             self.set(false, cx)?;
-            outcome
+            result
         })
         .await
     }
@@ -58,7 +58,7 @@ impl<S: AsyncWrite + Unpin> Cork<S> {
     fn set(&self, is_corked: bool, cx: &mut Context<'_>) -> io::Result<()> {
         let mut outgoing = self.0.lock();
         outgoing.is_corked = is_corked;
-        outgoing.push(cx)
+        outgoing.try_flush(cx)
     }
 }
 
@@ -66,8 +66,8 @@ struct Outgoing<S> {
     stream: S,
     is_corked: bool,
     /// Whether data was written since the underlying stream was last flushed.
-    owes_flush: bool,
-    gathered: Vec<u8>,
+    needs_flush: bool,
+    buffer: Vec<u8>,
     /// Number of bytes of `buffer` already written to the stream.
     written: usize,
 }
@@ -75,49 +75,49 @@ struct Outgoing<S> {
 impl<S: AsyncWrite + Unpin> Outgoing<S> {
     fn poll_write(&mut self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         let bytes: usize = bufs.iter().map(|buf| buf.len()).sum();
-        self.owes_flush = true;
-        if !self.is_corked || self.gathered.len() + bytes > GATHERED_MAX {
+        self.needs_flush = true;
+        if !self.is_corked || self.buffer.len() + bytes > BUFFER_MAX {
             ready!(self.poll_drain(cx))?;
         }
-        if !self.is_corked || bytes >= GATHERED_MAX {
+        if !self.is_corked || bytes >= BUFFER_MAX {
             return Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         }
-        if self.gathered.capacity() == 0 {
-            self.gathered = SPARE.take();
-            self.gathered.reserve_exact(GATHERED_MAX);
+        if self.buffer.capacity() == 0 {
+            self.buffer = SPARE.take();
+            self.buffer.reserve_exact(BUFFER_MAX);
         }
-        bufs.iter().for_each(|buf| self.gathered.extend_from_slice(buf));
+        bufs.iter().for_each(|buf| self.buffer.extend_from_slice(buf));
         Poll::Ready(Ok(bytes))
     }
 
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.written < self.gathered.len() {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.gathered[self.written..]))? {
+        while self.written < self.buffer.len() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.buffer[self.written..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 n => self.written += n,
             }
         }
-        if self.gathered.capacity() > 0 {
+        if self.buffer.capacity() > 0 {
             self.written = 0;
-            self.gathered.clear();
-            SPARE.set(std::mem::take(&mut self.gathered));
+            self.buffer.clear();
+            SPARE.set(std::mem::take(&mut self.buffer));
         }
         Poll::Ready(Ok(()))
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.owes_flush {
+        if self.needs_flush {
             ready!(self.poll_drain(cx))?;
             ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
-            self.owes_flush = false;
+            self.needs_flush = false;
         }
         Poll::Ready(Ok(()))
     }
 
     /// Flushes as much as possible without blocking. The task is woken when it can flush the rest.
-    fn push(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+    fn try_flush(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         match self.poll_flush(cx) {
-            Poll::Ready(outcome) => outcome,
+            Poll::Ready(result) => result,
             Poll::Pending => Ok(()),
         }
     }
@@ -128,7 +128,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<S> {
         let mut outgoing = self.0.lock();
         // Flush first to avoid a deadlock after an upgrade: the client may be waiting for bytes that are still buffered.
         if !outgoing.is_corked {
-            outgoing.push(cx)?;
+            outgoing.try_flush(cx)?;
         }
         Pin::new(&mut outgoing.stream).poll_read(cx, buf)
     }
@@ -154,7 +154,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut outgoing = self.0.lock();
         // Flush even if nothing was written, because the TLS layer may have pending records.
-        outgoing.owes_flush = true;
+        outgoing.needs_flush = true;
         if outgoing.is_corked { Poll::Ready(Ok(())) } else { outgoing.poll_flush(cx) }
     }
 

@@ -7,32 +7,32 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
 /// How long to wait for a connection attempt before also trying the next address (Go's `FallbackDelay`, RFC 8305).
-const COMPANY: Duration = Duration::from_millis(300);
+const FALLBACK_DELAY: Duration = Duration::from_millis(300);
 
 /// Tries the addresses in order and returns the first connection that succeeds. `from` is an optional source address.
 ///
 /// # Errors
 /// Returns the first error if all attempts fail, or an error if there are no addresses.
 pub async fn dial(addresses: impl IntoIterator<Item = SocketAddr>, from: Option<IpAddr>) -> io::Result<TcpStream> {
-    let mut left = addresses.into_iter().peekable();
-    let (mut trying, mut failed) = (JoinSet::new(), None);
+    let mut remaining = addresses.into_iter().peekable();
+    let (mut attempts, mut first_error) = (JoinSet::new(), None);
     loop {
-        if let Some(to) = left.next() {
-            trying.spawn(connect(to, from));
+        if let Some(to) = remaining.next() {
+            attempts.spawn(connect(to, from));
         }
-        let ended = tokio::select! {
-            ended = trying.join_next() => ended,
-            () = tokio::time::sleep(COMPANY), if left.peek().is_some() => continue,
+        let result = tokio::select! {
+            result = attempts.join_next() => result,
+            () = tokio::time::sleep(FALLBACK_DELAY), if remaining.peek().is_some() => continue,
         };
-        let e = match ended {
+        let e = match result {
             Some(Ok(Ok(stream))) => return Ok(stream),
             Some(Ok(Err(e))) => e,
             Some(Err(e)) => io::Error::other(e),
             None => {
-                return Err(failed.unwrap_or_else(|| io::Error::other("no suitable address found")));
+                return Err(first_error.unwrap_or_else(|| io::Error::other("no suitable address found")));
             }
         };
-        failed.get_or_insert(e);
+        first_error.get_or_insert(e);
     }
 }
 
@@ -49,32 +49,32 @@ mod tests {
     use std::time::Instant;
 
     #[tokio::test]
-    async fn an_address_that_says_nothing_is_not_waited_for() {
+    async fn unresponsive_address_falls_back_to_next() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
-        let there = listener.local_addr().expect("listener has an address");
+        let reachable = listener.local_addr().expect("listener has an address");
         // Fill the listen backlog so that the kernel drops further connection attempts.
-        let deaf = TcpSocket::new_v4().expect("failed to create a socket");
-        deaf.bind("127.0.0.1:0".parse().expect("invalid address")).expect("failed to bind");
-        let deaf = deaf.listen(0).expect("failed to listen");
-        let silent = deaf.local_addr().expect("listener has an address");
+        let blackhole = TcpSocket::new_v4().expect("failed to create a socket");
+        blackhole.bind("127.0.0.1:0".parse().expect("invalid address")).expect("failed to bind");
+        let blackhole = blackhole.listen(0).expect("failed to listen");
+        let unresponsive = blackhole.local_addr().expect("listener has an address");
         let mut full = Vec::new();
-        while let Ok(Ok(stream)) = tokio::time::timeout(COMPANY, TcpStream::connect(silent)).await {
+        while let Ok(Ok(stream)) = tokio::time::timeout(FALLBACK_DELAY, TcpStream::connect(unresponsive)).await {
             full.push(stream);
         }
-        let begun = Instant::now();
-        let stream = dial([silent, there], None).await.expect("the second address is reachable");
-        assert_eq!(stream.peer_addr().expect("stream is connected"), there);
-        assert!(begun.elapsed() >= COMPANY, "the fallback must wait for its delay");
+        let started = Instant::now();
+        let stream = dial([unresponsive, reachable], None).await.expect("the second address is reachable");
+        assert_eq!(stream.peer_addr().expect("stream is connected"), reachable);
+        assert!(started.elapsed() >= FALLBACK_DELAY, "the fallback must wait for its delay");
     }
 
     #[tokio::test]
-    async fn a_refusal_leads_to_the_next_at_once_and_the_first_failure_is_told() {
+    async fn refused_address_is_skipped_and_first_error_returned() {
         // Nothing listens on port 1.
-        let free = ([127, 0, 0, 1], 1).into();
+        let closed = ([127, 0, 0, 1], 1).into();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
-        let there = listener.local_addr().expect("listener has an address");
-        assert!(dial([free, there], Some([127, 0, 0, 1].into())).await.is_ok());
-        assert_eq!(dial([free], None).await.expect_err("the port is closed").kind(), io::ErrorKind::ConnectionRefused);
+        let reachable = listener.local_addr().expect("listener has an address");
+        assert!(dial([closed, reachable], Some([127, 0, 0, 1].into())).await.is_ok());
+        assert_eq!(dial([closed], None).await.expect_err("the port is closed").kind(), io::ErrorKind::ConnectionRefused);
         assert!(dial([], None).await.is_err());
     }
 }

@@ -29,7 +29,7 @@ pub(crate) fn read_limited(path: &str, max: u64) -> Result<Vec<u8>, String> {
     if let Some(bytes) = STREAMS.lock().get(path) {
         return Ok(bytes.clone());
     }
-    let failed = |operation: &str, e: std::io::Error| format!("{operation} {path}: {}", go::os_text(&e));
+    let failed = |operation: &str, e: std::io::Error| format!("{operation} {path}: {}", go::format_os_error(&e));
     let file = File::open(path).map_err(|e| failed("open", e))?;
     let is_stream = !file.metadata().map_err(|e| failed("stat", e))?.is_file();
     let mut bytes = Vec::new();

@@ -2,7 +2,7 @@
 
 use crate::files::{CRL_MAX, Stamp, read_file, read_limited, stamp};
 use crate::settings::Settings;
-use crate::x509::{Certificate, Pool, Revoked, Shown};
+use crate::x509::{Certificate, Pool, Revoked, CertSummary};
 use crate::{keys, pem};
 use rustls::DistinguishedName;
 use rustls::pki_types::CertificateDer;
@@ -17,14 +17,14 @@ const HINTS_MAX: usize = 60_000;
 #[derive(Debug, Default)]
 pub(crate) struct Material {
     /// The certificate presented to clients.
-    pub serving: Option<Arc<CertifiedKey>>,
+    pub server_cert: Option<Arc<CertifiedKey>>,
     /// The certificate presented to servers.
-    pub showing: Option<Arc<CertifiedKey>>,
+    pub client_cert: Option<Arc<CertifiedKey>>,
     /// The trusted CAs, or `None` if no CA file is configured. The set may be empty.
     pub roots: Option<Arc<Roots>>,
     pub revoked: Option<Revoked>,
     /// The earliest expiry in each certificate file.
-    pub ends: Vec<(String, SystemTime)>,
+    pub expiries: Vec<(String, SystemTime)>,
 }
 
 /// The trusted certificates.
@@ -42,13 +42,13 @@ impl Material {
     /// A file is unreadable or malformed, or a key does not match its certificate. The message names the file.
     pub fn read(settings: &Settings) -> Result<Material, String> {
         let mut material = Material::default();
-        material.serving = material.key_pair(&settings.cert, &settings.key)?;
-        let showing = material.key_pair(&settings.client_cert, &settings.client_key)?;
-        material.showing = showing.or_else(|| material.serving.clone());
+        material.server_cert = material.key_pair(&settings.cert, &settings.key)?;
+        let client_cert = material.key_pair(&settings.client_cert, &settings.client_key)?;
+        material.client_cert = client_cert.or_else(|| material.server_cert.clone());
         let Settings { trusted_ca, crl, .. } = settings;
         if !trusted_ca.is_empty() {
             let roots = Roots::parse(&read_file(trusted_ca)?).map_err(|e| format!("{trusted_ca}: {e}"))?;
-            material.note_expiry(trusted_ca, roots.pool.certificates());
+            material.record_expiry(trusted_ca, roots.pool.certificates());
             material.roots = Some(Arc::new(roots));
         }
         if !crl.is_empty() {
@@ -82,13 +82,13 @@ impl Material {
             return Err(format!("tls: private key does not match public key (of {key} and {cert})"));
         }
         let issuers: Vec<_> = chain[1..].iter().filter_map(|der| Certificate::parse(der).ok()).collect();
-        self.note_expiry(cert, issuers.iter().chain([&leaf]));
+        self.record_expiry(cert, issuers.iter().chain([&leaf]));
         Ok(Some(Arc::new(CertifiedKey::new(chain, signer))))
     }
 
-    fn note_expiry<'a>(&mut self, file: &str, certificates: impl Iterator<Item = &'a Certificate>) {
+    fn record_expiry<'a>(&mut self, file: &str, certificates: impl Iterator<Item = &'a Certificate>) {
         let first = certificates.min_by_key(|certificate| certificate.not_after);
-        self.ends.extend(first.map(|certificate| (file.to_owned(), certificate.shown().not_after)));
+        self.expiries.extend(first.map(|certificate| (file.to_owned(), certificate.summary().not_after)));
     }
 }
 
@@ -144,8 +144,8 @@ fn read_chain(file: &str) -> Result<(Certificate, Vec<CertificateDer<'static>>),
 ///
 /// # Errors
 /// The file is unreadable or does not start with a valid certificate.
-pub fn first_of(file: &str) -> Result<Shown, String> {
-    Ok(read_chain(file)?.0.shown())
+pub fn read_cert_summary(file: &str) -> Result<CertSummary, String> {
+    Ok(read_chain(file)?.0.summary())
 }
 
 /// Returns the stamps of all files that `settings` names.

@@ -1,10 +1,10 @@
 //! The server side of a TLS handshake.
 
-use crate::live::Live;
-use crate::paced::{Pace, SentAway};
-use crate::verify::{Findings, Verifier};
-use crate::words::told;
-use crate::x509::{Certificate, Names};
+use crate::store::CertStore;
+use crate::limiter::{HandshakeLimiter, Evicted};
+use crate::verify::{VerifyReport, Verifier};
+use crate::errors::format_error;
+use crate::x509::{Certificate, CertNames};
 use rustls::ServerConfig;
 use rustls::server::{Acceptor, NoServerSessionStorage};
 use rustls::sign::SingleCertAndKey;
@@ -19,7 +19,7 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Error message for a connection that was evicted before it sent a ClientHello.
-const CROWD: &str = "closed idle connection: too many connections have not started a TLS handshake";
+const EVICTED_MESSAGE: &str = "closed idle connection: too many connections have not started a TLS handshake";
 
 /// An encrypted connection to a client.
 pub type ServerStream<S> = tokio_rustls::server::TlsStream<S>;
@@ -27,7 +27,7 @@ pub type ServerStream<S> = tokio_rustls::server::TlsStream<S>;
 /// A TLS acceptor that always uses the current certificate files.
 #[derive(Debug)]
 pub struct Server {
-    live: Arc<Live>,
+    store: Arc<CertStore>,
     /// ALPN protocols in order of preference. If empty, any client is accepted without ALPN.
     protocols: Vec<Vec<u8>>,
 }
@@ -40,9 +40,9 @@ pub struct Rejected {
     /// The server name that the client requested through SNI.
     pub server_name: String,
     /// The names in the client's certificate, if it presented one.
-    pub names: Option<Names>,
+    pub names: Option<CertNames>,
     /// Whether the client simply disconnected, which is logged only at debug level.
-    pub left: bool,
+    pub disconnected: bool,
 }
 
 impl Server {
@@ -50,32 +50,32 @@ impl Server {
     ///
     /// # Errors
     /// Fails if there is no server certificate, or if client certificates are required but there are no trusted CAs.
-    pub fn new(live: Arc<Live>, protocols: &[&str]) -> Result<Server, String> {
-        if live.settings().is_empty() {
+    pub fn new(store: Arc<CertStore>, protocols: &[&str]) -> Result<Server, String> {
+        if store.settings().is_empty() {
             return Err("KeyFile and CertFile are not presented".into());
         }
         let protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
-        let server = Server { live, protocols };
+        let server = Server { store, protocols };
         server.config(&Arc::default())?;
         Ok(server)
     }
 
-    fn config(&self, findings: &Arc<Findings>) -> Result<Arc<ServerConfig>, String> {
-        let (settings, provider) = (self.live.settings(), self.live.provider());
-        let material = self.live.material();
-        let serving = material.serving.clone().ok_or("KeyFile and CertFile are not presented")?;
+    fn config(&self, report: &Arc<VerifyReport>) -> Result<Arc<ServerConfig>, String> {
+        let (settings, provider) = (self.store.settings(), self.store.provider());
+        let material = self.store.material();
+        let server_cert = material.server_cert.clone().ok_or("KeyFile and CertFile are not presented")?;
         let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&settings.versions())
             .map_err(|e| e.to_string())?;
-        let builder = if settings.demands_certificates() {
-            let roots = Some(self.live.roots(&material)?);
+        let builder = if settings.requires_client_cert() {
+            let roots = Some(self.store.roots(&material)?);
             let verifier =
-                Verifier { settings: settings.clone(), material, roots, host: None, findings: findings.clone() };
+                Verifier { settings: settings.clone(), material, roots, host: None, report: report.clone() };
             builder.with_client_cert_verifier(Arc::new(verifier))
         } else {
             builder.with_no_client_auth()
         };
-        let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(serving)));
+        let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(server_cert)));
         config.alpn_protocols.clone_from(&self.protocols);
         // Disable resumption, because a resumed session would skip the revocation and allow list checks.
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -87,42 +87,42 @@ impl Server {
     ///
     /// # Errors
     /// Fails if the handshake does not complete. For TLS errors, the client has been sent an alert.
-    pub async fn handshake<S>(&self, stream: S, pace: &Pace) -> Result<ServerStream<S>, Rejected>
+    pub async fn handshake<S>(&self, stream: S, limiter: &HandshakeLimiter) -> Result<ServerStream<S>, Rejected>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let mut server_name = String::new();
-        let findings = Arc::<Findings>::default();
-        let shaking = self.shake(stream, pace, &mut server_name, &findings);
-        let late = |_| Err(io::Error::from(io::ErrorKind::TimedOut));
-        timeout(HANDSHAKE_TIMEOUT, shaking).await.unwrap_or_else(late).map_err(|e| {
-            let found = findings.take();
-            let left = found.refusal.is_none() && e.kind() == io::ErrorKind::UnexpectedEof;
-            let names = found.shown.map(|shown| shown.names);
-            Rejected { error: found.refusal.unwrap_or_else(|| told(&e)), server_name, names, left }
+        let report = Arc::<VerifyReport>::default();
+        let accepting = self.accept(stream, limiter, &mut server_name, &report);
+        let timed_out = |_| Err(io::Error::from(io::ErrorKind::TimedOut));
+        timeout(HANDSHAKE_TIMEOUT, accepting).await.unwrap_or_else(timed_out).map_err(|e| {
+            let details = report.take();
+            let disconnected = details.error.is_none() && e.kind() == io::ErrorKind::UnexpectedEof;
+            let names = details.peer_cert.map(|cert| cert.names);
+            Rejected { error: details.error.unwrap_or_else(|| format_error(&e)), server_name, names, disconnected }
         })
     }
 
-    async fn shake<S>(
+    async fn accept<S>(
         &self,
         stream: S,
-        pace: &Pace,
+        limiter: &HandshakeLimiter,
         server_name: &mut String,
-        findings: &Arc<Findings>,
+        report: &Arc<VerifyReport>,
     ) -> io::Result<ServerStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let first = pace.await_first(LazyConfigAcceptor::new(Acceptor::default(), stream)).await;
-        let begun: StartHandshake<S> = first.map_err(|SentAway| io::Error::other(CROWD))??;
-        *server_name = begun.client_hello().server_name().unwrap_or_default().to_owned();
-        let config = self.config(findings).map_err(io::Error::other)?;
-        pace.run(begun.into_stream(config)).await
+        let first = limiter.await_first(LazyConfigAcceptor::new(Acceptor::default(), stream)).await;
+        let start: StartHandshake<S> = first.map_err(|Evicted| io::Error::other(EVICTED_MESSAGE))??;
+        *server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
+        let config = self.config(report).map_err(io::Error::other)?;
+        limiter.run(start.into_stream(config)).await
     }
 }
 
 /// Returns the names in the client's verified certificate, or `None` if it presented none.
-pub fn names_shown<S>(stream: &ServerStream<S>) -> Option<Names> {
+pub fn peer_cert_names<S>(stream: &ServerStream<S>) -> Option<CertNames> {
     let leaf = stream.get_ref().1.peer_certificates()?.first()?;
     // The certificate already parsed successfully during verification.
     Certificate::parse(leaf).ok().map(|leaf| leaf.names())
@@ -137,16 +137,16 @@ impl std::error::Error for Rejected {}
 
 impl Rejected {
     /// Creates a rejection for a connection that has already completed its handshake.
-    pub fn of<S>(stream: &ServerStream<S>, error: String) -> Rejected {
+    pub fn after_handshake<S>(stream: &ServerStream<S>, error: String) -> Rejected {
         let server_name = stream.get_ref().1.server_name().unwrap_or_default().to_owned();
-        Rejected { error, server_name, names: names_shown(stream), left: false }
+        Rejected { error, server_name, names: peer_cert_names(stream), disconnected: false }
     }
 
     /// Logs the rejection in Go etcd's format. `endpoint` is `client` or `peer`.
     pub fn log(&self, endpoint: &str, remote: &str) {
-        let Rejected { error, server_name, names, left } = self;
+        let Rejected { error, server_name, names, disconnected } = self;
         let (error, server_name) = (error.as_str(), server_name.as_str());
-        let addresses = |names: &Names| names.ips.iter().map(ToString::to_string).collect::<Vec<_>>();
+        let addresses = |names: &CertNames| names.ips.iter().map(ToString::to_string).collect::<Vec<_>>();
         macro_rules! rejected {
             ($level:ident, $text:literal) => {
                 match names {
@@ -162,7 +162,7 @@ impl Rejected {
                 }
             };
         }
-        match (endpoint, left) {
+        match (endpoint, disconnected) {
             ("peer", false) => rejected!(warn, "rejected connection on peer endpoint"),
             ("peer", true) => rejected!(debug, "rejected connection on peer endpoint"),
             (_, false) => rejected!(warn, "rejected connection on client endpoint"),

@@ -46,7 +46,7 @@ impl Settings {
     }
 
     /// Returns whether clients must present a certificate.
-    pub fn demands_certificates(&self) -> bool {
+    pub fn requires_client_cert(&self) -> bool {
         self.client_cert_auth || !self.trusted_ca.is_empty()
     }
 
@@ -86,7 +86,7 @@ impl Settings {
             return Ok(provider);
         }
         // As in Go, TLS 1.3 suites cannot be disabled.
-        let wanted = |suite: &SupportedCipherSuite| {
+        let is_enabled = |suite: &SupportedCipherSuite| {
             suite.tls13().is_some() || self.suites.iter().any(|name| is_named(suite, name))
         };
         for name in &self.suites {
@@ -97,14 +97,14 @@ impl Settings {
                 );
             }
         }
-        provider.cipher_suites.retain(wanted);
+        provider.cipher_suites.retain(is_enabled);
         let named = |suite: &SupportedCipherSuite| self.suites.iter().any(|name| is_named(suite, name));
         match provider.cipher_suites.iter().any(named) {
             true => Ok(provider),
             false => Err(format!(
                 "none of the cipher suites {} is supported; choose from {}",
                 self.suites.join(","),
-                names().join(",")
+                supported_suite_names().join(",")
             )),
         }
     }
@@ -124,8 +124,8 @@ impl Settings {
 
 /// Returns whether `name` refers to `suite`. Go accepts IANA names and two legacy names without the hash suffix.
 fn is_named(suite: &SupportedCipherSuite, name: &str) -> bool {
-    let own = iana(suite);
-    own == name || own.strip_suffix("_SHA256") == Some(name)
+    let iana_name = iana(suite);
+    iana_name == name || iana_name.strip_suffix("_SHA256") == Some(name)
 }
 
 /// Returns a suite's IANA name, which starts with `TLS_` where rustls uses `TLS13_`.
@@ -133,7 +133,7 @@ fn iana(suite: &SupportedCipherSuite) -> String {
     suite.suite().as_str().unwrap_or_default().replacen("TLS13_", "TLS_", 1)
 }
 
-fn names() -> Vec<String> {
+fn supported_suite_names() -> Vec<String> {
     let provider = aws_lc_rs::default_provider();
     provider.cipher_suites.iter().filter(|suite| suite.tls13().is_none()).map(iana).collect()
 }
@@ -142,26 +142,26 @@ fn names() -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn named(suites: &[&str]) -> Result<Vec<String>, String> {
+    fn enabled_suites(suites: &[&str]) -> Result<Vec<String>, String> {
         let suites = suites.iter().map(|s| (*s).to_owned()).collect();
         let provider = Settings { suites, ..Settings::default() }.provider()?;
         Ok(provider.cipher_suites.iter().filter(|s| s.tls13().is_none()).map(iana).collect())
     }
 
     #[test]
-    fn suites_are_known_by_gos_names() {
+    fn cipher_suites_use_go_names() {
         let (gcm, chacha) = ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305");
-        assert_eq!(named(&[gcm]).unwrap(), [gcm]);
-        assert_eq!(named(&[chacha]).unwrap(), [format!("{chacha}_SHA256")]);
-        assert_eq!(named(&["TLS_RSA_WITH_AES_128_CBC_SHA", gcm]).unwrap(), [gcm]);
-        assert_eq!(named(&[]).unwrap().len(), 6);
-        assert!(named(&["TLS_AES_128_GCM_SHA256"]).unwrap().is_empty());
-        let refusal = named(&["TLS_RSA_WITH_AES_128_CBC_SHA"]).unwrap_err();
-        assert!(refusal.ends_with(&names().join(",")), "{refusal}");
+        assert_eq!(enabled_suites(&[gcm]).unwrap(), [gcm]);
+        assert_eq!(enabled_suites(&[chacha]).unwrap(), [format!("{chacha}_SHA256")]);
+        assert_eq!(enabled_suites(&["TLS_RSA_WITH_AES_128_CBC_SHA", gcm]).unwrap(), [gcm]);
+        assert_eq!(enabled_suites(&[]).unwrap().len(), 6);
+        assert!(enabled_suites(&["TLS_AES_128_GCM_SHA256"]).unwrap().is_empty());
+        let error = enabled_suites(&["TLS_RSA_WITH_AES_128_CBC_SHA"]).unwrap_err();
+        assert!(error.ends_with(&supported_suite_names().join(",")), "{error}");
     }
 
     #[test]
-    fn what_contradicts_itself_is_refused_in_etcds_words() {
+    fn inconsistent_settings_return_go_errors() {
         let text = |settings: Settings| settings.check().unwrap_err();
         let cert = || "c".to_owned();
         assert_eq!(

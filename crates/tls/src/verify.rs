@@ -1,11 +1,11 @@
 //! Authenticates the other side of a handshake. Client, peer and metrics listeners and all outgoing connections use the
 //! same steps, in Go's order: parse the certificates, verify the chain, apply the allow lists, check for revocation.
 
-use crate::client::Reason;
+use crate::client::HandshakeErrorKind;
 use crate::keys::{KeyType, SCHEMES};
 use crate::material::{Material, Roots};
 use crate::settings::Settings;
-use crate::x509::{self, Certificate, Shown, Usage, VerifyError};
+use crate::x509::{self, Certificate, CertSummary, Usage, VerifyError};
 use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -21,26 +21,26 @@ const BAD_CERTIFICATE: CertificateError = CertificateError::BadEncoding;
 
 /// Carries the details of one verification to the caller of the handshake, because rustls's errors cannot.
 #[derive(Debug, Default)]
-pub(crate) struct Findings(Mutex<Found>);
+pub(crate) struct VerifyReport(Mutex<VerifyDetails>);
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Found {
+pub(crate) struct VerifyDetails {
     /// The certificate that the other side presented.
-    pub shown: Option<Shown>,
+    pub peer_cert: Option<CertSummary>,
     /// Go's message for the rejection.
-    pub refusal: Option<String>,
+    pub error: Option<String>,
     /// The kind of rejection, if the chain was at fault.
-    pub reason: Option<Reason>,
+    pub reason: Option<HandshakeErrorKind>,
 }
 
-impl Findings {
-    pub fn take(&self) -> Found {
+impl VerifyReport {
+    pub fn take(&self) -> VerifyDetails {
         std::mem::take(&mut self.0.lock())
     }
 
     /// Records `message` and returns `error`, which selects the alert.
-    fn refuse(&self, message: String, error: CertificateError) -> Error {
-        self.0.lock().refusal = Some(message);
+    fn reject(&self, message: String, error: CertificateError) -> Error {
+        self.0.lock().error = Some(message);
         error.into()
     }
 }
@@ -54,37 +54,37 @@ pub(crate) struct Verifier {
     pub roots: Option<Arc<Roots>>,
     /// The host that a server's certificate must be valid for. `None` when verifying a client.
     pub host: Option<String>,
-    pub findings: Arc<Findings>,
+    pub report: Arc<VerifyReport>,
 }
 
 impl Verifier {
     pub fn verify(&self, leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
-        let refuse = |message| self.findings.refuse(message, BAD_CERTIFICATE);
-        let mut presented = vec![self.parse(leaf).map_err(refuse)?];
-        self.findings.0.lock().shown = Some(presented[0].shown());
+        let reject = |message| self.report.reject(message, BAD_CERTIFICATE);
+        let mut presented = vec![self.parse(leaf).map_err(reject)?];
+        self.report.0.lock().peer_cert = Some(presented[0].summary());
         for other in others {
-            presented.push(self.parse(other).map_err(refuse)?);
+            presented.push(self.parse(other).map_err(reject)?);
         }
         let (leaf, intermediates) = (&presented[0], &presented[1..]);
         if let Some(roots) = &self.roots {
             let usage = if self.host.is_some() { Usage::Server } else { Usage::Client };
             let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
             x509::verify(leaf, intermediates, &roots.pool, usage, self.host.as_deref(), now)
-                .map_err(|error| self.refuse_chain(&error))?;
+                .map_err(|error| self.reject_chain(&error))?;
         }
         if !self.is_allowed(leaf) {
-            return Err(refuse("client certificate authentication failed".into()));
+            return Err(reject("client certificate authentication failed".into()));
         }
         let Some(revoked) = &self.material.revoked else { return Ok(()) };
-        revoked.check(&presented).map_err(|message| self.findings.refuse(message, CertificateError::Revoked))
+        revoked.check(&presented).map_err(|message| self.report.reject(message, CertificateError::Revoked))
     }
 
     fn parse(&self, der: &[u8]) -> Result<Certificate, String> {
-        let (side, what) = match self.host {
+        let (side, description) = match self.host {
             Some(_) => ("server", "certificate from server"),
             None => ("client", "client certificate"),
         };
-        let certificate = Certificate::parse(der).map_err(|e| format!("tls: failed to parse {what}: {e}"))?;
+        let certificate = Certificate::parse(der).map_err(|e| format!("tls: failed to parse {description}: {e}"))?;
         match certificate.key.as_ref().map(|key| key.kind) {
             Some(KeyType::Rsa(bits)) if bits > RSA_BITS_MAX => {
                 Err(format!("tls: {side} sent certificate containing RSA key larger than {RSA_BITS_MAX} bits"))
@@ -93,15 +93,15 @@ impl Verifier {
         }
     }
 
-    fn refuse_chain(&self, error: &VerifyError) -> Error {
+    fn reject_chain(&self, error: &VerifyError) -> Error {
         let (reason, alert) = match error {
-            VerifyError::UnknownAuthority(_) => (Reason::UnknownAuthority, CertificateError::UnknownIssuer),
-            VerifyError::OutsideValidity { .. } => (Reason::OutOfTime, CertificateError::Expired),
-            VerifyError::Hostname(_) => (Reason::WrongName, BAD_CERTIFICATE),
-            _ => (Reason::Other, BAD_CERTIFICATE),
+            VerifyError::UnknownAuthority(_) => (HandshakeErrorKind::UnknownAuthority, CertificateError::UnknownIssuer),
+            VerifyError::OutsideValidity { .. } => (HandshakeErrorKind::OutsideValidity, CertificateError::Expired),
+            VerifyError::Hostname(_) => (HandshakeErrorKind::HostnameMismatch, BAD_CERTIFICATE),
+            _ => (HandshakeErrorKind::Other, BAD_CERTIFICATE),
         };
-        self.findings.0.lock().reason = Some(reason);
-        self.findings.refuse(format!("tls: failed to verify certificate: {error}"), alert)
+        self.report.0.lock().reason = Some(reason);
+        self.report.reject(format!("tls: failed to verify certificate: {error}"), alert)
     }
 
     /// Applies the allowed common names or host names. As in Go, an unverified certificate is on neither list.
@@ -124,14 +124,14 @@ impl Verifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         let Some(key) = Certificate::parse(leaf).ok().and_then(|leaf| leaf.key) else {
             let message = "tls: certificate contains an unsupported type of public key".into();
-            return Err(self.findings.refuse(message, CertificateError::InvalidPurpose));
+            return Err(self.report.reject(message, CertificateError::InvalidPurpose));
         };
         let scheme = SCHEMES.into_iter().find(|(id, scheme)| *id == signed.scheme && key.supports(*scheme, is_tls13));
         let (_, scheme) = scheme.ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
         key.verify(scheme, message, signed.signature()).map(|()| HandshakeSignatureValid::assertion()).map_err(|e| {
             let side = if self.host.is_some() { "server" } else { "client" };
             let message = format!("tls: invalid signature by the {side} certificate: {e}");
-            self.findings.refuse(message, CertificateError::BadSignature)
+            self.report.reject(message, CertificateError::BadSignature)
         })
     }
 }

@@ -28,7 +28,7 @@ impl AsyncWrite for Writes {
 }
 
 /// Writes and flushes `bytes`, the way h2 writes a frame.
-async fn say(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+async fn write_frame(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
     stream.write_all(bytes).await?;
     stream.flush().await
 }
@@ -38,94 +38,94 @@ async fn unless_stuck<T>(work: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
         () = tokio::time::sleep(Duration::from_secs(1)) => None,
-        outcome = work => Some(outcome),
+        output = work => Some(output),
     }
 }
 
 #[tokio::test]
-async fn each_poll_is_one_write_however_often_it_flushes() {
+async fn flushes_within_one_poll_become_one_write() {
     let writes = Writes::default();
     let (mut stream, cork) = tls::cork(writes.clone());
-    let talk = async {
-        say(&mut stream, b"value, ").await?;
-        say(&mut stream, b"trailers").await?;
+    let connection = async {
+        write_frame(&mut stream, b"value, ").await?;
+        write_frame(&mut stream, b"trailers").await?;
         tokio::task::yield_now().await;
-        say(&mut stream, b"event").await
+        write_frame(&mut stream, b"event").await
     };
-    cork.around(talk).await.unwrap();
+    cork.drive(connection).await.unwrap();
     assert_eq!(*writes.0.lock(), [&b"value, trailers"[..], b"event"]);
 }
 
 /// Runs two connections concurrently, so that they share the thread's spare buffer.
 #[tokio::test(start_paused = true)]
-async fn slow_readers_get_all_in_order_before_the_end() {
-    let converse = async |room: usize| {
+async fn slow_readers_receive_all_data_in_order() {
+    let transfer = async |capacity: usize| {
         let sizes = [1, 0, 300, 65_235, 1, 65_536, 9, 200_000, 16_393, 65_535, 7];
-        let frames = sizes.map(|size| (0..size).map(|n| ((n + size + room) % 251) as u8).collect::<Vec<_>>());
-        let (ours, mut theirs) = duplex(room);
+        let frames = sizes.map(|size| (0..size).map(|n| ((n + size + capacity) % 251) as u8).collect::<Vec<_>>());
+        let (ours, mut theirs) = duplex(capacity);
         let (mut stream, cork) = tls::cork(ours);
-        let talk = async {
+        let connection = async {
             for frame in &frames {
-                say(&mut stream, frame).await?;
+                write_frame(&mut stream, frame).await?;
             }
             stream.shutdown().await
         };
-        let mut heard = Vec::new();
-        tokio::try_join!(cork.around(talk), theirs.read_to_end(&mut heard)).unwrap();
-        assert!(heard == frames.concat(), "data differs with a pipe capacity of {room} bytes");
+        let mut received = Vec::new();
+        tokio::try_join!(cork.drive(connection), theirs.read_to_end(&mut received)).unwrap();
+        assert!(received == frames.concat(), "data differs with a pipe capacity of {capacity} bytes");
     };
-    unless_stuck(async { tokio::join!(converse(100), converse(70_000)) }).await.unwrap();
+    unless_stuck(async { tokio::join!(transfer(100), transfer(70_000)) }).await.unwrap();
 }
 
 /// The underlying stream is buffered and needs explicit flushes, like a TLS stream.
 #[tokio::test(start_paused = true)]
-async fn what_found_no_room_leaves_while_the_speaker_waits_for_something_else() {
+async fn buffered_data_is_flushed_while_connection_is_idle() {
     let (ours, mut theirs) = duplex(3);
     let (mut stream, cork) = tls::cork(BufWriter::new(ours));
-    tokio::spawn(cork.around(async move {
-        say(&mut stream, b"an answer").await?;
+    tokio::spawn(cork.drive(async move {
+        write_frame(&mut stream, b"an answer").await?;
         std::future::pending::<io::Result<()>>().await
     }));
-    let mut heard = [0; 9];
-    unless_stuck(theirs.read_exact(&mut heard)).await.unwrap().unwrap();
-    assert_eq!(&heard, b"an answer");
+    let mut received = [0; 9];
+    unless_stuck(theirs.read_exact(&mut received)).await.unwrap().unwrap();
+    assert_eq!(&received, b"an answer");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_does_not_read_holds_64_kib() {
+async fn buffer_is_limited_to_64_kib() {
     let (ours, _theirs) = duplex(1);
     let (mut stream, cork) = tls::cork(ours);
     let mut kib = 0;
-    let talk = async {
+    let connection = async {
         while kib < 1000 {
-            say(&mut stream, &[0; 1024]).await?;
+            write_frame(&mut stream, &[0; 1024]).await?;
             kib += 1;
         }
         io::Result::Ok(())
     };
-    assert!(unless_stuck(cork.around(talk)).await.is_none());
+    assert!(unless_stuck(cork.drive(connection)).await.is_none());
     assert_eq!(kib, 64);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_fails_behind_the_speakers_back_ends_the_talk() {
+async fn deferred_write_error_fails_the_connection() {
     let (mut stream, cork) = tls::cork(duplex(1).0);
-    let talk = async {
-        say(&mut stream, b"to nobody").await.expect("it is only gathered");
+    let connection = async {
+        write_frame(&mut stream, b"lost").await.expect("the write is only buffered");
         std::future::pending::<io::Result<()>>().await
     };
-    let ended = unless_stuck(cork.around(talk)).await.unwrap();
-    assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+    let result = unless_stuck(cork.drive(connection)).await.unwrap();
+    assert_eq!(result.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_takes_the_stream_over_sends_what_was_left_and_is_not_held_back() {
+async fn upgraded_stream_flushes_leftovers_and_is_uncorked() {
     let (ours, mut theirs) = duplex(2);
     let (mut stream, cork) = tls::cork(ours);
-    cork.around(say(&mut stream, b"101 Switching")).await.unwrap();
+    cork.drive(write_frame(&mut stream, b"101 Switching")).await.unwrap();
     let websocket = async {
-        let asked = stream.read_u8().await?;
-        say(&mut stream, &[asked + 1]).await
+        let request = stream.read_u8().await?;
+        write_frame(&mut stream, &[request + 1]).await
     };
     let client = async {
         theirs.read_exact(&mut [0; 13]).await?;

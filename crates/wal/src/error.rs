@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug)]
 pub enum WalError {
     /// The WAL contains corrupted data.
-    Corrupt { path: PathBuf, offset: u64, what: String },
+    Corrupt { path: PathBuf, offset: u64, reason: String },
     /// A crash left the last record partially written. Only [`crate::Wal::open`] repairs this.
     TornTail { path: PathBuf, offset: u64 },
     /// Two segments belong to different members or clusters.
@@ -16,15 +16,15 @@ pub enum WalError {
     /// The WAL has no record of the raft snapshot at which replay should start.
     SnapshotNotFound { dir: PathBuf, index: u64, term: u64 },
     /// The WAL records the starting raft snapshot with a different term than expected.
-    SnapshotMismatch { path: PathBuf, offset: u64, index: u64, term: u64, wanted: u64 },
+    SnapshotMismatch { path: PathBuf, offset: u64, index: u64, term: u64, expected_term: u64 },
     /// Another process holds the lock on the file.
     Locked { path: PathBuf },
     /// The sequence of entries or segments has a gap.
-    Gap { path: PathBuf, offset: u64, what: String },
+    Gap { path: PathBuf, offset: u64, reason: String },
     /// The directory contains no WAL, or no segment covers the start index.
-    NotFound { dir: PathBuf, what: &'static str },
+    NotFound { dir: PathBuf, reason: &'static str },
     /// The directory for a new WAL contains an unrelated file.
-    Foreign { dir: PathBuf, name: String },
+    DirNotEmpty { dir: PathBuf, name: String },
     /// The record to append exceeds the maximum record size.
     TooLarge { bytes: u64, limit: u64 },
     /// An earlier write or sync failed, so the state on disk is unknown.
@@ -35,12 +35,12 @@ pub enum WalError {
 
 impl WalError {
     /// Returns whether the error was caused by a full disk or an exceeded disk quota.
-    pub fn is_for_want_of_room(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         matches!(self, WalError::Io { source, .. } if disk::is_full(source))
     }
 
-    pub(crate) fn corrupt(path: &Path, offset: u64, what: impl Into<String>) -> WalError {
-        WalError::Corrupt { path: path.to_path_buf(), offset, what: what.into() }
+    pub(crate) fn corrupt(path: &Path, offset: u64, reason: impl Into<String>) -> WalError {
+        WalError::Corrupt { path: path.to_path_buf(), offset, reason: reason.into() }
     }
 }
 
@@ -52,9 +52,9 @@ pub(crate) fn io_at<'a>(path: &'a Path, op: &'static str) -> impl FnOnce(io::Err
 impl fmt::Display for WalError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            WalError::Corrupt { path, offset, what } => write!(
+            WalError::Corrupt { path, offset, reason } => write!(
                 f,
-                "wal: {} is corrupted at offset {offset}: {what}. Remove this member and add it again, or restore a backup of the data directory",
+                "wal: {} is corrupted at offset {offset}: {reason}. Remove this member and add it again, or restore a backup of the data directory",
                 path.display()
             ),
             WalError::TornTail { path, offset } => write!(
@@ -72,9 +72,9 @@ impl fmt::Display for WalError {
                 "wal: snapshot not found: {} has no record of the snapshot at index {index}, term {term}. Restore the WAL that belongs to this data directory",
                 dir.display()
             ),
-            WalError::SnapshotMismatch { path, offset, index, term, wanted } => write!(
+            WalError::SnapshotMismatch { path, offset, index, term, expected_term } => write!(
                 f,
-                "wal: snapshot mismatch: {} at offset {offset} records the snapshot at index {index} with term {term}, not {wanted}. Restore the WAL that belongs to this data directory",
+                "wal: snapshot mismatch: {} at offset {offset} records the snapshot at index {index} with term {term}, not {expected_term}. Restore the WAL that belongs to this data directory",
                 path.display()
             ),
             WalError::Locked { path } => write!(
@@ -82,13 +82,13 @@ impl fmt::Display for WalError {
                 "wal: file already locked: another process has {} open. Stop it, or use another data directory",
                 path.display()
             ),
-            WalError::Gap { path, offset, what } => write!(
+            WalError::Gap { path, offset, reason } => write!(
                 f,
-                "wal: {} at offset {offset}: {what}. Restore the missing segments, or remove this member and add it again",
+                "wal: {} at offset {offset}: {reason}. Restore the missing segments, or remove this member and add it again",
                 path.display()
             ),
-            WalError::NotFound { dir, what } => write!(f, "wal: file not found: {}: {what}", dir.display()),
-            WalError::Foreign { dir, name } => write!(
+            WalError::NotFound { dir, reason } => write!(f, "wal: file not found: {}: {reason}", dir.display()),
+            WalError::DirNotEmpty { dir, name } => write!(
                 f,
                 "wal: cannot create a WAL in {}: the directory contains {name:?}. Use a directory that is empty or does not exist yet",
                 dir.display()

@@ -16,7 +16,7 @@
 //! - After a failed write or sync, every further call fails.
 
 mod error;
-mod look;
+mod inspect;
 mod record;
 mod replay;
 mod segment;
@@ -24,9 +24,9 @@ pub mod snap;
 mod writer;
 
 pub use error::WalError;
-pub use look::{Content, Ending, Seen, look};
+pub use inspect::{RecordContent, WalEnd, InspectedRecord, inspect};
 pub use replay::{Replay, exists, read_between, valid_snapshots};
-pub use writer::{Behind, Opening, RECORD_BYTES, Wal};
+pub use writer::{TornRecord, Recovery, RECORD_OVERHEAD_BYTES, Wal};
 
 use api::pb::walpb;
 use api::raft::{ConfState, Malformed};

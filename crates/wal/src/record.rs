@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 /// Maximum size of a WAL record, in bytes. Real requests are far smaller. The limit keeps a corrupted length field from causing a huge allocation.
 pub(crate) const RECORD_BYTES_MAX: u64 = 512 << 20;
 const SECTOR: u64 = 512;
-pub(crate) const FRAME_HEAD: u64 = 8;
+pub(crate) const FRAME_HEADER_BYTES: u64 = 8;
 const READ_CHUNK: usize = 256 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,7 +99,7 @@ impl Encoder {
             out.extend_from_slice(head);
             out.extend_from_slice(body);
         }
-        let size = (out.len() - start) as u64 - FRAME_HEAD;
+        let size = (out.len() - start) as u64 - FRAME_HEADER_BYTES;
         let padding = padding(size);
         out.resize(out.len() + padding as usize, 0);
         let flag = if padding == 0 { 0 } else { (0x80 | padding) << 56 };
@@ -146,12 +146,12 @@ impl<'a> Reader<'a> {
     /// Reads the next record and updates the running `crc`.
     pub(crate) fn next(&mut self, crc: &mut u32) -> Result<Step, WalError> {
         let at = self.offset;
-        let left = self.len - at;
-        if left == 0 {
+        let remaining = self.len - at;
+        if remaining == 0 {
             return Ok(Step::End);
         }
-        if left < FRAME_HEAD {
-            return self.short("the segment ends inside a length field");
+        if remaining < FRAME_HEADER_BYTES {
+            return self.unexpected_eof("the segment ends inside a length field");
         }
         let mut word = [0; 8];
         word.copy_from_slice(self.bytes(at, 8)?);
@@ -159,35 +159,35 @@ impl<'a> Reader<'a> {
         if word == 0 {
             return Ok(Step::End);
         }
-        let (size, padding, formed) = frame_head(word);
+        let (size, padding, well_formed) = decode_frame_header(word);
         if size > RECORD_BYTES_MAX {
-            return Err(self.damage(format!("record size of {size} bytes exceeds the limit of {RECORD_BYTES_MAX}")));
+            return Err(self.corrupt(format!("record size of {size} bytes exceeds the limit of {RECORD_BYTES_MAX}")));
         }
-        if !formed {
-            return Err(self.damage(format!("the length field {word:#018x} is malformed")));
+        if !well_formed {
+            return Err(self.corrupt(format!("the length field {word:#018x} is malformed")));
         }
-        if size + padding > left - FRAME_HEAD {
-            return self.short("the record extends past the end of the file");
+        if size + padding > remaining - FRAME_HEADER_BYTES {
+            return self.unexpected_eof("the record extends past the end of the file");
         }
         // The size is at most 512 MiB, so it fits in `usize`.
         let torn_possible = self.last_segment;
-        let payload = self.bytes(at + FRAME_HEAD, (size + padding) as usize)?;
+        let payload = self.bytes(at + FRAME_HEADER_BYTES, (size + padding) as usize)?;
         match parse(&payload[..size as usize], crc) {
             Ok((kind, data)) => {
-                self.offset = at + FRAME_HEAD + size + padding;
+                self.offset = at + FRAME_HEADER_BYTES + size + padding;
                 Ok(Step::Record(kind, data))
             }
-            Err(_) if torn_possible && has_zero_sector(payload, at + FRAME_HEAD) => Ok(Step::Torn),
-            Err(what) => Err(self.damage(what)),
+            Err(_) if torn_possible && has_zero_sector(payload, at + FRAME_HEADER_BYTES) => Ok(Step::Torn),
+            Err(reason) => Err(self.corrupt(reason)),
         }
     }
 
-    fn short(&self, what: &str) -> Result<Step, WalError> {
-        if self.last_segment { Ok(Step::Torn) } else { Err(self.damage(what.to_owned())) }
+    fn unexpected_eof(&self, reason: &str) -> Result<Step, WalError> {
+        if self.last_segment { Ok(Step::Torn) } else { Err(self.corrupt(reason.to_owned())) }
     }
 
-    fn damage(&self, what: String) -> WalError {
-        WalError::corrupt(&self.path, self.offset, what)
+    fn corrupt(&self, reason: String) -> WalError {
+        WalError::corrupt(&self.path, self.offset, reason)
     }
 
     /// Returns `n` bytes at offset `at`, refilling the buffer if needed. The caller must check that the file is long enough.
@@ -206,34 +206,34 @@ impl<'a> Reader<'a> {
 }
 
 /// Decodes a frame's length field into the record size, the padding, and whether the field is well formed.
-pub(crate) fn frame_head(word: u64) -> (u64, u64, bool) {
+pub(crate) fn decode_frame_header(word: u64) -> (u64, u64, bool) {
     let (size, top) = (word & !(0xff << 56), word >> 56);
     let padding = padding(size);
     (size, padding, top == if padding == 0 { 0 } else { 0x80 | padding })
 }
 
 /// A record whose checksum has not been verified, because the running CRC before it is unknown.
-pub(crate) struct Loose {
+pub(crate) struct UnverifiedRecord {
     pub(crate) kind: Kind,
     pub(crate) data: Bytes,
     crc: u32,
 }
 
-impl Loose {
+impl UnverifiedRecord {
     /// Parses the record at the start of `bytes` and returns it with the size of its frame.
-    pub(crate) fn parse(bytes: &[u8]) -> Option<(Loose, usize)> {
+    pub(crate) fn parse(bytes: &[u8]) -> Option<(UnverifiedRecord, usize)> {
         let (word, rest) = bytes.split_first_chunk::<8>()?;
-        let (size, padding, formed) = frame_head(u64::from_le_bytes(*word));
-        if size == 0 || !formed || size + padding > rest.len() as u64 {
+        let (size, padding, well_formed) = decode_frame_header(u64::from_le_bytes(*word));
+        if size == 0 || !well_formed || size + padding > rest.len() as u64 {
             return None;
         }
         let record = walpb::Record::decode(&rest[..size as usize]).ok()?;
         let (kind, crc) = (Kind::from_number(record.r#type())?, record.crc());
-        Some((Loose { kind, data: record.data.unwrap_or_default(), crc }, (FRAME_HEAD + size + padding) as usize))
+        Some((UnverifiedRecord { kind, data: record.data.unwrap_or_default(), crc }, (FRAME_HEADER_BYTES + size + padding) as usize))
     }
 
-    pub(crate) fn follows(&self, before: &Loose) -> bool {
-        crc32c::crc32c_append(before.crc, &self.data) == self.crc
+    pub(crate) fn follows(&self, prev: &UnverifiedRecord) -> bool {
+        crc32c::crc32c_append(prev.crc, &self.data) == self.crc
     }
 }
 

@@ -1,16 +1,16 @@
 //! WAL replay.
 
 use crate::error::io_at;
-use crate::record::{FRAME_HEAD, Kind, Loose, Reader, Step};
+use crate::record::{FRAME_HEADER_BYTES, Kind, UnverifiedRecord, Reader, Step};
 use crate::segment::{self, Segment};
-use crate::{Behind, WalError, WalSnapshot};
+use crate::{TornRecord, WalError, WalSnapshot};
 use api::raft::{Entry, HardState, Malformed};
 use bytes::Bytes;
 use disk::SharedDisk;
 use std::path::Path;
 
 /// Maximum number of bytes to search for valid records after a torn record. Larger than a segment.
-const BEHIND_BYTES_MAX: u64 = 256 << 20;
+const TORN_SCAN_BYTES_MAX: u64 = 256 << 20;
 
 /// The state replayed from the WAL, starting at a raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,12 +24,12 @@ pub struct Replay {
 }
 
 /// Segment path and byte offset of a record.
-pub(crate) struct Place<'a> {
+pub(crate) struct Location<'a> {
     pub(crate) path: &'a Path,
     pub(crate) offset: u64,
 }
 
-impl Place<'_> {
+impl Location<'_> {
     fn corrupt(&self, e: &Malformed) -> WalError {
         WalError::corrupt(self.path, self.offset, e.to_string())
     }
@@ -46,7 +46,7 @@ pub(crate) struct End {
 /// Visits the records of the segments in order.
 pub(crate) fn scan(
     segments: &[Segment],
-    visit: &mut dyn FnMut(Place<'_>, Kind, Bytes) -> Result<(), WalError>,
+    visit: &mut dyn FnMut(Location<'_>, Kind, Bytes) -> Result<(), WalError>,
 ) -> Result<End, WalError> {
     let mut end = End { offset: 0, crc: 0, torn: false };
     for (i, s) in segments.iter().enumerate() {
@@ -55,7 +55,7 @@ pub(crate) fn scan(
             let offset = reader.offset();
             match reader.next(&mut end.crc)? {
                 Step::Record(Kind::Crc, _) => {}
-                Step::Record(kind, data) => visit(Place { path: &s.path, offset }, kind, data)?,
+                Step::Record(kind, data) => visit(Location { path: &s.path, offset }, kind, data)?,
                 Step::End => break,
                 Step::Torn => {
                     end.torn = true;
@@ -69,41 +69,41 @@ pub(crate) fn scan(
 }
 
 /// Describes the torn record at the end of the WAL, if there is one. See `Recovery::torn_record`.
-pub(crate) fn behind_torn(segments: &[Segment], end: End) -> Result<Option<Behind>, WalError> {
+pub(crate) fn torn_record(segments: &[Segment], end: End) -> Result<Option<TornRecord>, WalError> {
     if !end.torn {
         return Ok(None);
     }
     let tail = segments.last().expect("list_from returns at least one segment");
-    let commit = commit_behind(tail, end.offset)?;
-    Ok(Some(Behind { path: tail.path.clone(), offset: end.offset, commit }))
+    let commit = max_commit_after(tail, end.offset)?;
+    Ok(Some(TornRecord { path: tail.path.clone(), offset: end.offset, commit }))
 }
 
 /// Returns the highest commit index in the `HardState` records after the unreadable record at `offset`. The running CRC is unknown past that point, so a record counts only if its CRC follows from that of the preceding record.
-fn commit_behind(tail: &Segment, offset: u64) -> Result<u64, WalError> {
+fn max_commit_after(tail: &Segment, offset: u64) -> Result<u64, WalError> {
     let len = tail.file.len().map_err(io_at(&tail.path, "stat"))?;
-    let mut bytes = vec![0; (len - offset).min(BEHIND_BYTES_MAX) as usize];
+    let mut bytes = vec![0; (len - offset).min(TORN_SCAN_BYTES_MAX) as usize];
     tail.file.read_exact_at(&mut bytes, offset).map_err(io_at(&tail.path, "read"))?;
-    let (mut commit, mut at) = (0, FRAME_HEAD as usize);
+    let (mut commit, mut at) = (0, FRAME_HEADER_BYTES as usize);
     while let Some(rest) = bytes.get(at..).filter(|rest| !rest.is_empty()) {
         let (chained, end) = chain_at(rest);
         // Skip the first record, because its checksum cannot be verified without its predecessor.
-        let states = chained.iter().skip(1).filter(|loose| loose.kind == Kind::State);
-        let commits = states.filter_map(|loose| HardState::decode(loose.data.clone()).ok()).map(|state| state.commit);
+        let states = chained.iter().skip(1).filter(|record| record.kind == Kind::State);
+        let commits = states.filter_map(|record| HardState::decode(record.data.clone()).ok()).map(|state| state.commit);
         commit = commits.fold(commit, u64::max);
         // Frames are aligned to eight bytes.
-        at += end.max(FRAME_HEAD as usize);
+        at += end.max(FRAME_HEADER_BYTES as usize);
     }
     Ok(commit)
 }
 
 /// Returns the run of records with consistent CRCs at the start of `bytes`, and its length in bytes. A run of fewer than two records is returned as empty.
-fn chain_at(bytes: &[u8]) -> (Vec<Loose>, usize) {
-    let (mut chain, mut end) = (Vec::<Loose>::new(), 0);
-    while let Some((loose, size)) = Loose::parse(&bytes[end..]) {
-        if chain.last().is_some_and(|before| !loose.follows(before)) {
+fn chain_at(bytes: &[u8]) -> (Vec<UnverifiedRecord>, usize) {
+    let (mut chain, mut end) = (Vec::<UnverifiedRecord>::new(), 0);
+    while let Some((record, size)) = UnverifiedRecord::parse(&bytes[end..]) {
+        if chain.last().is_some_and(|before| !record.follows(before)) {
             break;
         }
-        chain.push(loose);
+        chain.push(record);
         end += size;
     }
     if chain.len() < 2 { (Vec::new(), 0) } else { (chain, end) }
@@ -136,22 +136,22 @@ impl<'a> Collector<'a> {
         }
     }
 
-    pub(crate) fn visit(&mut self, place: &Place<'_>, kind: Kind, data: Bytes) -> Result<(), WalError> {
+    pub(crate) fn visit(&mut self, location: &Location<'_>, kind: Kind, data: Bytes) -> Result<(), WalError> {
         match kind {
-            Kind::Metadata => self.metadata(place, data),
-            Kind::Entry => self.entry(place, Entry::decode(data).map_err(|e| place.corrupt(&e))?),
+            Kind::Metadata => self.metadata(location, data),
+            Kind::Entry => self.entry(location, Entry::decode(data).map_err(|e| location.corrupt(&e))?),
             Kind::State => {
-                self.hard_state = decode_state(place, data)?;
+                self.hard_state = decode_state(location, data)?;
                 Ok(())
             }
-            Kind::Snapshot => self.snapshot(place, &WalSnapshot::decode(data).map_err(|e| place.corrupt(&e))?),
+            Kind::Snapshot => self.snapshot(location, &WalSnapshot::decode(data).map_err(|e| location.corrupt(&e))?),
             Kind::Crc => Ok(()),
         }
     }
 
-    fn metadata(&mut self, place: &Place<'_>, data: Bytes) -> Result<(), WalError> {
+    fn metadata(&mut self, location: &Location<'_>, data: Bytes) -> Result<(), WalError> {
         if self.metadata.as_ref().is_some_and(|known| *known != data) {
-            return Err(WalError::MetadataConflict { path: place.path.to_path_buf(), offset: place.offset });
+            return Err(WalError::MetadataConflict { path: location.path.to_path_buf(), offset: location.offset });
         }
         self.metadata = Some(data);
         Ok(())
@@ -160,21 +160,21 @@ impl<'a> Collector<'a> {
     /// Adds an entry, overwriting any earlier entries at the same or a higher index.
     ///
     /// If the overwriting entry is at or before the snapshot index, or a database snapshot from the leader replaced the whole raft log, stale entries must be detected by term. Terms never decrease in a raft log, so an entry after the snapshot with an older term is stale, as are the entries appended to it. Go etcd's `ReadAll` resurrects such entries. The member then understates its last term and can vote for a candidate that lacks committed entries.
-    fn entry(&mut self, place: &Place<'_>, entry: Entry) -> Result<(), WalError> {
+    fn entry(&mut self, location: &Location<'_>, entry: Entry) -> Result<(), WalError> {
         self.last_index = entry.index;
         let (start, index) = (self.start, entry.index);
-        let is_other = index == start.index && start.term > 0 && entry.term != start.term;
+        let term_conflicts = index == start.index && start.term > 0 && entry.term != start.term;
         let is_older = index > start.index && entry.term < start.term;
-        let follows = self.replaced.is_some_and(|last| last + 1 == index);
-        self.replaced = Some(index).filter(|_| is_other || is_older || follows);
+        let follows_replaced = self.replaced.is_some_and(|last| last + 1 == index);
+        self.replaced = Some(index).filter(|_| term_conflicts || is_older || follows_replaced);
         let Some(position) = index.checked_sub(start.index + 1) else {
             self.entries.clear();
             return Ok(());
         };
         if self.replaced.is_none() && position > self.entries.len() as u64 {
             let expected = start.index + self.entries.len() as u64 + 1;
-            let what = format!("found entry {index}, but entry {expected} is missing");
-            return Err(WalError::Gap { path: place.path.to_path_buf(), offset: place.offset, what });
+            let reason = format!("found entry {index}, but entry {expected} is missing");
+            return Err(WalError::Gap { path: location.path.to_path_buf(), offset: location.offset, reason });
         }
         self.entries.truncate(usize::try_from(position).unwrap_or(usize::MAX));
         if self.replaced.is_none() {
@@ -183,14 +183,14 @@ impl<'a> Collector<'a> {
         Ok(())
     }
 
-    fn snapshot(&mut self, place: &Place<'_>, s: &WalSnapshot) -> Result<(), WalError> {
+    fn snapshot(&mut self, location: &Location<'_>, s: &WalSnapshot) -> Result<(), WalError> {
         self.last_index = self.last_index.max(s.index);
         if s.index != self.start.index {
             return Ok(());
         }
         if s.term != self.start.term {
-            let (path, offset, wanted) = (place.path.to_path_buf(), place.offset, self.start.term);
-            return Err(WalError::SnapshotMismatch { path, offset, index: s.index, term: s.term, wanted });
+            let (path, offset, expected_term) = (location.path.to_path_buf(), location.offset, self.start.term);
+            return Err(WalError::SnapshotMismatch { path, offset, index: s.index, term: s.term, expected_term });
         }
         self.matched = true;
         // A snapshot record after stale entries came from the leader. Later entries follow the snapshot and are valid.
@@ -203,17 +203,17 @@ impl<'a> Collector<'a> {
             let (index, term) = (self.start.index, self.start.term);
             return Err(WalError::SnapshotNotFound { dir: dir.to_path_buf(), index, term });
         }
-        let what = "the WAL has no metadata record";
-        let metadata = self.metadata.ok_or(WalError::NotFound { dir: dir.to_path_buf(), what })?;
+        let reason = "the WAL has no metadata record";
+        let metadata = self.metadata.ok_or(WalError::NotFound { dir: dir.to_path_buf(), reason })?;
         Ok(Replay { metadata, hard_state: self.hard_state, entries: self.entries })
     }
 }
 
 /// Decodes a `HardState` and requires that it re-encodes to the same bytes, since all etcd versions write all three fields. This detects a corrupted record type, which the checksum does not cover.
-fn decode_state(place: &Place<'_>, data: Bytes) -> Result<HardState, WalError> {
-    let state = HardState::decode(data.clone()).map_err(|e| place.corrupt(&e))?;
+fn decode_state(location: &Location<'_>, data: Bytes) -> Result<HardState, WalError> {
+    let state = HardState::decode(data.clone()).map_err(|e| location.corrupt(&e))?;
     if state.encode() != data {
-        return Err(WalError::corrupt(place.path, place.offset, "invalid HardState record"));
+        return Err(WalError::corrupt(location.path, location.offset, "invalid HardState record"));
     }
     Ok(state)
 }
@@ -228,7 +228,7 @@ pub(crate) fn read_only(
     let segments: Result<Vec<_>, _> = names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
     let segments = segments?;
     let mut collector = Collector::new(at);
-    let end = scan(&segments, &mut |place, kind, data| collector.visit(&place, kind, data))?;
+    let end = scan(&segments, &mut |location, kind, data| collector.visit(&location, kind, data))?;
     Ok((collector.finish(dir)?, segments, end))
 }
 
@@ -242,13 +242,13 @@ pub fn read_between(disk: &SharedDisk, dir: &Path, first: u64, end: Option<u64>)
     let segments: Result<Vec<_>, _> = names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
     let mut collector = Collector::new(&before);
     collector.matched = true;
-    scan(&segments?, &mut |place, kind, data| match kind {
+    scan(&segments?, &mut |location, kind, data| match kind {
         Kind::Snapshot => Ok(()),
         Kind::Entry => {
-            let entry = Entry::decode(data.clone()).map_err(|e| place.corrupt(&e))?;
-            if end.is_some_and(|end| entry.index >= end) { Ok(()) } else { collector.visit(&place, kind, data) }
+            let entry = Entry::decode(data.clone()).map_err(|e| location.corrupt(&e))?;
+            if end.is_some_and(|end| entry.index >= end) { Ok(()) } else { collector.visit(&location, kind, data) }
         }
-        _ => collector.visit(&place, kind, data),
+        _ => collector.visit(&location, kind, data),
     })?;
     collector.finish(dir)
 }
@@ -267,13 +267,13 @@ pub fn valid_snapshots(disk: &SharedDisk, dir: &Path) -> Result<Vec<WalSnapshot>
     segment::check_sequence(dir, &names)?;
     let segments: Result<Vec<_>, _> = names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
     let (mut snapshots, mut commit) = (Vec::new(), 0);
-    scan(&segments?, &mut |place, kind, data| {
+    scan(&segments?, &mut |location, kind, data| {
         match kind {
-            Kind::Snapshot => snapshots.push(WalSnapshot::decode(data).map_err(|e| place.corrupt(&e))?),
-            Kind::State => commit = decode_state(&place, data)?.commit,
+            Kind::Snapshot => snapshots.push(WalSnapshot::decode(data).map_err(|e| location.corrupt(&e))?),
+            Kind::State => commit = decode_state(&location, data)?.commit,
             // If the member crashed between recording a leader's snapshot and the `HardState` that commits it, it may later have received the same entries by replication. That snapshot was never installed, so ignore it.
             Kind::Entry => {
-                let index = Entry::decode(data).map_err(|e| place.corrupt(&e))?.index;
+                let index = Entry::decode(data).map_err(|e| location.corrupt(&e))?.index;
                 snapshots.retain(|s: &WalSnapshot| s.index < index);
             }
             Kind::Metadata | Kind::Crc => {}

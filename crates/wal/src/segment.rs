@@ -10,16 +10,16 @@ pub(crate) const FILE_MODE: u32 = 0o600;
 
 /// A parsed segment file name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Name {
+pub(crate) struct SegmentName {
     pub(crate) seq: u64,
     /// First raft index that the segment may hold.
     pub(crate) index: u64,
 }
 
-impl Name {
-    pub(crate) fn parse(name: &str) -> Option<Name> {
+impl SegmentName {
+    pub(crate) fn parse(name: &str) -> Option<SegmentName> {
         let (seq, index) = name.strip_suffix(".wal")?.split_once('-')?;
-        Some(Name { seq: hex16(seq)?, index: hex16(index)? })
+        Some(SegmentName { seq: hex16(seq)?, index: hex16(index)? })
     }
 
     pub(crate) fn path(self, dir: &Path) -> PathBuf {
@@ -35,53 +35,53 @@ pub(crate) fn hex16(text: &str) -> Option<u64> {
 
 /// An open WAL segment. Dropping it releases its lock, if any.
 pub(crate) struct Segment {
-    pub(crate) name: Name,
+    pub(crate) name: SegmentName,
     pub(crate) path: PathBuf,
     pub(crate) file: Box<dyn File>,
 }
 
 /// Lists the segments in the directory, oldest first. Other files are ignored.
-pub(crate) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<Name>, WalError> {
+pub(crate) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalError> {
     let names = disk.read_dir(dir).map_err(io_at(dir, "list"))?;
-    let mut names: Vec<Name> = names.iter().filter_map(|n| Name::parse(n)).collect();
+    let mut names: Vec<SegmentName> = names.iter().filter_map(|n| SegmentName::parse(n)).collect();
     names.sort_unstable();
     Ok(names)
 }
 
 /// Lists the segments from the last one that starts at or before `index`. Fails if their sequence numbers have a gap.
-pub(crate) fn list_from(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Vec<Name>, WalError> {
+pub(crate) fn list_from(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Vec<SegmentName>, WalError> {
     let mut names = list(disk, dir)?;
     if names.is_empty() {
-        return Err(WalError::NotFound { dir: dir.to_path_buf(), what: "no WAL segment in the directory" });
+        return Err(WalError::NotFound { dir: dir.to_path_buf(), reason: "no WAL segment in the directory" });
     }
-    let what = "no segment covers the start index";
+    let reason = "no segment covers the start index";
     let first = names.iter().rposition(|n| n.index <= index);
-    let first = first.ok_or(WalError::NotFound { dir: dir.to_path_buf(), what })?;
+    let first = first.ok_or(WalError::NotFound { dir: dir.to_path_buf(), reason })?;
     names.drain(..first);
     check_sequence(dir, &names)?;
     Ok(names)
 }
 
 /// Checks that the segments have consecutive sequence numbers.
-pub(crate) fn check_sequence(dir: &Path, names: &[Name]) -> Result<(), WalError> {
+pub(crate) fn check_sequence(dir: &Path, names: &[SegmentName]) -> Result<(), WalError> {
     for pair in names.windows(2) {
         if pair[0].seq.checked_add(1) != Some(pair[1].seq) {
-            let what = format!("segment {:016x} follows segment {:016x}", pair[1].seq, pair[0].seq);
-            return Err(WalError::Gap { path: pair[1].path(dir), offset: 0, what });
+            let reason = format!("segment {:016x} follows segment {:016x}", pair[1].seq, pair[0].seq);
+            return Err(WalError::Gap { path: pair[1].path(dir), offset: 0, reason });
         }
     }
     Ok(())
 }
 
 /// Opens a segment for reading, without a lock.
-pub(crate) fn open_read(disk: &dyn Disk, dir: &Path, name: Name) -> Result<Segment, WalError> {
+pub(crate) fn open_read(disk: &dyn Disk, dir: &Path, name: SegmentName) -> Result<Segment, WalError> {
     let path = name.path(dir);
     let file = disk.open(&path, OpenOptions::read()).map_err(io_at(&path, "open"))?;
     Ok(Segment { name, path, file })
 }
 
 /// Opens a segment for writing and locks it.
-pub(crate) fn open_locked(disk: &dyn Disk, dir: &Path, name: Name) -> Result<Segment, WalError> {
+pub(crate) fn open_locked(disk: &dyn Disk, dir: &Path, name: SegmentName) -> Result<Segment, WalError> {
     let path = name.path(dir);
     let file = disk.open(&path, OpenOptions::write()).map_err(io_at(&path, "open"))?;
     lock(&path, file.as_ref())?;

@@ -55,7 +55,7 @@ impl Snapshotter {
     pub fn load(&self, name: &str) -> Result<Snapshot, WalError> {
         let path = self.dir.join(name);
         let bytes = self.disk.read(&path, SNAP_BYTES_MAX).map_err(io_at(&path, "read"))?;
-        let broken = |what: String| WalError::corrupt(&path, 0, what);
+        let broken = |reason: String| WalError::corrupt(&path, 0, reason);
         let wrapped = snappb::Snapshot::decode(bytes.as_slice()).map_err(|e| broken(e.to_string()))?;
         let (crc, data) = (wrapped.crc(), wrapped.data.unwrap_or_default());
         if data.is_empty() || crc == 0 {
@@ -81,12 +81,12 @@ impl Snapshotter {
         for name in self.list()? {
             match self.load(&name) {
                 Ok(s) => {
-                    let here = (s.metadata.term, s.metadata.index);
-                    if recorded.iter().any(|r| (r.term, r.index) == here) {
+                    let position = (s.metadata.term, s.metadata.index);
+                    if recorded.iter().any(|r| (r.term, r.index) == position) {
                         return Ok(Some(s));
                     }
                 }
-                Err(WalError::Corrupt { path, what, .. }) => self.set_aside(&path, &what)?,
+                Err(WalError::Corrupt { path, reason, .. }) => self.rename_broken(&path, &reason)?,
                 Err(e) => return Err(e),
             }
         }
@@ -101,16 +101,16 @@ impl Snapshotter {
         let snaps: Vec<&String> = names.iter().filter(|n| is_snap(n)).collect();
         let surplus = if max == 0 { 0 } else { snaps.len().saturating_sub(max) };
         let older = snaps[..surplus].iter().copied().filter(|n| snap_index(n).is_some_and(|index| index < recorded));
-        let images = names.iter().filter(|n| image_index(n).is_some_and(|index| index <= applied));
-        let all: Vec<&String> = older.chain(images).collect();
+        let db_snapshots = names.iter().filter(|n| db_snapshot_index(n).is_some_and(|index| index <= applied));
+        let all: Vec<&String> = older.chain(db_snapshots).collect();
         self.remove(&all, "purged")
     }
 
     /// Deletes temporary files left by an interrupted snapshot save, snapshot transfer or defrag. Also deletes all received database snapshots except the one at `keep_index`; raft triggers a new transfer if it needs one.
-    pub fn clear_leftovers(&self, image: Option<u64>) -> Result<(), WalError> {
+    pub fn remove_orphans(&self, keep_index: Option<u64>) -> Result<(), WalError> {
         let names = self.names()?;
         let is_leftover = |name: &&String| {
-            let is_unwanted = image_index(name).is_some_and(|index| Some(index) != image);
+            let is_unwanted = db_snapshot_index(name).is_some_and(|index| Some(index) != keep_index);
             is_unwanted || name.starts_with("tmp") || name.starts_with("db.tmp")
         };
         let leftovers: Vec<&String> = names.iter().filter(is_leftover).collect();
@@ -131,11 +131,11 @@ impl Snapshotter {
         if names.is_empty() { Ok(()) } else { self.sync_dir() }
     }
 
-    fn set_aside(&self, path: &Path, what: &str) -> Result<(), WalError> {
+    fn rename_broken(&self, path: &Path, reason: &str) -> Result<(), WalError> {
         let mut broken = path.as_os_str().to_owned();
         broken.push(".broken");
         self.disk.rename(path, Path::new(&broken)).map_err(io_at(path, "rename"))?;
-        tracing::warn!(path = %path.display(), broken_path = %broken.display(), error = what, "renamed to a broken snap file");
+        tracing::warn!(path = %path.display(), broken_path = %broken.display(), error = reason, "renamed to a broken snap file");
         self.sync_dir()
     }
 
@@ -156,6 +156,6 @@ fn snap_index(name: &str) -> Option<u64> {
 }
 
 /// Parses the applied index from the file name of a received database snapshot, `<index>.snap.db`.
-fn image_index(name: &str) -> Option<u64> {
+fn db_snapshot_index(name: &str) -> Option<u64> {
     hex16(name.strip_suffix(".snap.db")?)
 }

@@ -7,8 +7,8 @@
 
 use crate::error::io_at;
 use crate::record::{Encoder, Kind};
-use crate::replay::{Collector, End, Replay, behind_torn, read_only, scan};
-use crate::segment::{self, FILE_MODE, Name, Segment};
+use crate::replay::{Collector, End, Replay, torn_record, read_only, scan};
+use crate::segment::{self, FILE_MODE, SegmentName, Segment};
 use crate::{WalError, WalOptions, WalSnapshot};
 use api::raft::{Entry, HardState};
 use bytes::Bytes;
@@ -22,7 +22,7 @@ const ZEROS_AHEAD: u64 = 128 << 10;
 /// Maximum size of a write that triggers zeroing ahead, in bytes. For larger writes, zeroing would double the data written and speed up only a few syncs.
 const SMALL_WRITE: u64 = 8 << 10;
 /// Maximum size of a WAL record excluding the entry's payload, in bytes.
-pub const RECORD_BYTES: usize = 64;
+pub const RECORD_OVERHEAD_BYTES: usize = 64;
 
 /// A member's WAL, open for appending. Dropping it discards buffered records, as a crash would.
 pub struct Wal {
@@ -40,15 +40,15 @@ pub struct Wal {
     /// Offset up to which the tail segment has been zeroed in advance.
     zeroed: u64,
     /// Offset just past the header records of the tail segment.
-    head: u64,
+    header_end: u64,
     encoder: Encoder,
     unsynced: bool,
-    next: Option<Prepared>,
+    next: Option<PreallocatedSegment>,
     prepared: u64,
     poisoned: bool,
 }
 
-struct Prepared {
+struct PreallocatedSegment {
     path: PathBuf,
     file: Box<dyn File>,
 }
@@ -64,7 +64,7 @@ impl Wal {
         encoder.crc_record();
         encoder.record(Kind::Metadata, &metadata);
         encoder.record(Kind::Snapshot, &WalSnapshot::default().encode());
-        let name = Name { seq: 0, index: 0 };
+        let name = SegmentName { seq: 0, index: 0 };
         let file = create_directory(disk.as_ref(), dir, name, &encoder.buffer, options.segment_bytes)?;
         let offset = encoder.buffer.len() as u64;
         encoder.buffer.clear();
@@ -78,7 +78,7 @@ impl Wal {
             segments: vec![Segment { name, path: name.path(dir), file }],
             offset,
             zeroed: 0,
-            head: offset,
+            header_end: offset,
             encoder,
             unsynced: false,
             next: None,
@@ -97,8 +97,8 @@ impl Wal {
         at: &WalSnapshot,
         options: WalOptions,
     ) -> Result<(Wal, Replay), WalError> {
-        let (opening, replay) = Opening::open(disk, dir, at)?;
-        Ok((opening.settle(options)?, replay))
+        let (recovery, replay) = Recovery::open(disk, dir, at)?;
+        Ok((recovery.finish(options)?, replay))
     }
 
     /// Replays the WAL without locking or modifying it. A torn record is treated as the end of the WAL.
@@ -110,22 +110,22 @@ impl Wal {
     ///
     /// # Errors
     /// Fails if the WAL is corrupted or does not contain the snapshot `at`, and on I/O errors.
-    pub fn inspect(disk: &SharedDisk, dir: &Path, at: &WalSnapshot) -> Result<(Replay, Option<Behind>), WalError> {
+    pub fn inspect(disk: &SharedDisk, dir: &Path, at: &WalSnapshot) -> Result<(Replay, Option<TornRecord>), WalError> {
         let (replay, segments, end) = read_only(disk, dir, at)?;
-        Ok((replay, behind_torn(&segments, end)?))
+        Ok((replay, torn_record(&segments, end)?))
     }
 
     /// Buffers entries, then the hard state unless it is empty. Durable after [`Wal::sync`].
     pub fn append(&mut self, state: &HardState, entries: &[Entry]) -> Result<(), WalError> {
-        self.alive()?;
+        self.check_not_poisoned()?;
         for entry in entries {
-            self.make_way(entry.data.len())?;
+            self.cut_if_needed(entry.data.len())?;
             self.encoder.entry(entry)?;
             self.last_index = entry.index;
             self.flush_if_large()?;
         }
         if !state.is_empty() {
-            self.make_way(0)?;
+            self.cut_if_needed(0)?;
             self.encoder.record(Kind::State, &state.encode());
             self.hard_state = *state;
         }
@@ -134,13 +134,13 @@ impl Wal {
 
     /// Writes buffered records to the file without syncing it.
     pub fn flush(&mut self) -> Result<(), WalError> {
-        self.alive()?;
+        self.check_not_poisoned()?;
         if self.encoder.buffer.is_empty() {
             return Ok(());
         }
         let tail = self.tail();
-        let outcome = tail.file.write_at(&self.encoder.buffer, self.offset).map_err(io_at(&tail.path, "write to"));
-        self.poison_on_error(outcome)?;
+        let result = tail.file.write_at(&self.encoder.buffer, self.offset).map_err(io_at(&tail.path, "write to"));
+        self.poison_on_error(result)?;
         let written = self.encoder.buffer.len() as u64;
         self.offset += written;
         self.encoder.buffer.clear();
@@ -155,31 +155,31 @@ impl Wal {
         if self.unsynced {
             let tail = self.tail();
             failpoint::point!("walBeforeSync");
-            let outcome = tail.file.sync_data().map_err(io_at(&tail.path, "sync"));
+            let result = tail.file.sync_data().map_err(io_at(&tail.path, "sync"));
             failpoint::point!("walAfterSync");
-            self.poison_on_error(outcome)?;
+            self.poison_on_error(result)?;
             self.unsynced = false;
         }
         if self.offset >= self.options.segment_bytes {
-            let outcome = self.cut();
-            self.poison_on_error(outcome)?;
+            let result = self.cut();
+            self.poison_on_error(result)?;
         }
         Ok(())
     }
 
     /// Durably records a raft snapshot. Its `.snap` file must already be durable, and its index must be committed.
     pub fn save_snapshot(&mut self, snapshot: &WalSnapshot) -> Result<(), WalError> {
-        self.alive()?;
+        self.check_not_poisoned()?;
         assert!(snapshot.index == 0 || snapshot.conf_state.is_some(), "a WAL snapshot record must have a ConfState");
         let record = snapshot.encode();
-        self.make_way(record.len())?;
+        self.cut_if_needed(record.len())?;
         self.encoder.record(Kind::Snapshot, &record);
         self.last_index = self.last_index.max(snapshot.index);
         if failpoint::mutant!("snapshotRecordSyncSkipped") { self.flush() } else { self.sync() }
     }
 
     /// Returns the remaining and total size of the tail segment in bytes, or `None` if the next segment is already preallocated.
-    pub fn room(&self) -> Option<(u64, u64)> {
+    pub fn tail_space(&self) -> Option<(u64, u64)> {
         let bytes = self.options.segment_bytes;
         self.next.is_none().then(|| (bytes.saturating_sub(self.offset), bytes))
     }
@@ -195,31 +195,31 @@ impl Wal {
     }
 
     /// Returns how many bytes can be appended, even in a single batch, given `available` bytes of free disk space. The estimate allows for segments that are left half empty because a large entry does not fit.
-    pub fn takes(&self, available: u64) -> u64 {
+    pub fn append_capacity(&self, available: u64) -> u64 {
         let segment = self.options.segment_bytes;
-        let left = segment.saturating_sub(self.offset);
+        let remaining = segment.saturating_sub(self.offset);
         match u64::from(self.next.is_some()) + available / segment {
-            0 => left,
-            whole => left.max(segment).max(whole.saturating_mul(segment / 2)),
+            0 => remaining,
+            segments => remaining.max(segment).max(segments.saturating_mul(segment / 2)),
         }
     }
 
     /// Preallocates the next segment, so that appends do not wait for the allocation. The WAL remains usable on failure.
     pub fn prepare_next(&mut self) -> Result<(), WalError> {
-        self.alive()?;
+        self.check_not_poisoned()?;
         if self.next.is_some() {
             return Ok(());
         }
         let path = self.dir.join(format!("{}.tmp", self.prepared % 2));
         let file = new_file(self.disk.as_ref(), &path, self.options.segment_bytes)?;
         self.prepared += 1;
-        self.next = Some(Prepared { path, file });
+        self.next = Some(PreallocatedSegment { path, file });
         Ok(())
     }
 
     /// Unlocks the segments that are not needed to replay from the raft snapshot at `index`.
     pub fn release_to(&mut self, index: u64) -> Result<(), WalError> {
-        self.alive()?;
+        self.check_not_poisoned()?;
         let first_after = self.segments.iter().position(|s| s.name.index >= index).unwrap_or(self.segments.len());
         self.segments.drain(..first_after.saturating_sub(1));
         Ok(())
@@ -227,12 +227,12 @@ impl Wal {
 
     /// Deletes the oldest unlocked segments until at most `max` remain. A `max` of 0 keeps all.
     pub fn purge(&mut self, max: usize) -> Result<(), WalError> {
-        self.alive()?;
+        self.check_not_poisoned()?;
         let names = segment::list(self.disk.as_ref(), &self.dir)?;
         let surplus = if max == 0 { 0 } else { names.len().saturating_sub(max) };
         for name in &names[..surplus] {
-            let ours = self.segments.iter().any(|s| s.name == *name);
-            if ours
+            let locked_by_us = self.segments.iter().any(|s| s.name == *name);
+            if locked_by_us
                 || matches!(segment::open_locked(self.disk.as_ref(), &self.dir, *name), Err(WalError::Locked { .. }))
             {
                 break;
@@ -259,18 +259,18 @@ impl Wal {
     }
 
     /// Starts a new segment if a record with `bytes` of payload does not fit in the tail, because writing past the preallocated size can fail on a full disk. Only an oversized first record extends past that size.
-    fn make_way(&mut self, bytes: usize) -> Result<(), WalError> {
+    fn cut_if_needed(&mut self, bytes: usize) -> Result<(), WalError> {
         let end = self.offset + self.encoder.buffer.len() as u64;
-        if end + (bytes + RECORD_BYTES) as u64 <= self.options.segment_bytes || end <= self.head {
+        if end + (bytes + RECORD_OVERHEAD_BYTES) as u64 <= self.options.segment_bytes || end <= self.header_end {
             return Ok(());
         }
         match failpoint::mutant!("fullSegmentSyncSkipped") {
             true => self.flush()?,
             false => self.sync()?,
         }
-        if self.offset > self.head {
-            let outcome = self.cut();
-            self.poison_on_error(outcome)?;
+        if self.offset > self.header_end {
+            let result = self.cut();
+            self.poison_on_error(result)?;
         }
         Ok(())
     }
@@ -280,16 +280,16 @@ impl Wal {
         if self.offset <= self.zeroed || self.offset >= self.options.segment_bytes {
             return Ok(());
         }
-        let stretch = ZEROS_AHEAD.min(self.options.segment_bytes.div_ceil(4));
-        self.zeroed = self.offset.next_multiple_of(stretch).min(self.options.segment_bytes);
+        let step = ZEROS_AHEAD.min(self.options.segment_bytes.div_ceil(4));
+        self.zeroed = self.offset.next_multiple_of(step).min(self.options.segment_bytes);
         let tail = self.tail();
-        let outcome =
+        let result =
             tail.file.write_zeros(self.offset, self.zeroed - self.offset).map_err(io_at(&tail.path, "write to"));
         // Zeroing is optional. On btrfs and zfs, preallocation does not reserve space, so the zeros may not fit although records still do.
-        if outcome.as_ref().is_err_and(WalError::is_for_want_of_room) {
+        if result.as_ref().is_err_and(WalError::is_disk_full) {
             return Ok(());
         }
-        self.poison_on_error(outcome)
+        self.poison_on_error(result)
     }
 
     /// Closes the tail segment and starts the next one. Everything appended must already be durable.
@@ -299,9 +299,9 @@ impl Wal {
         if !failpoint::mutant!("fullSegmentSyncSkipped") {
             tail.file.sync_all().map_err(io_at(&tail.path, "sync"))?;
         }
-        let name = Name { seq: tail.name.seq + 1, index: self.last_index + 1 };
+        let name = SegmentName { seq: tail.name.seq + 1, index: self.last_index + 1 };
         self.prepare_next()?;
-        let Prepared { path, file } = self.next.take().expect("prepare_next sets the next segment");
+        let PreallocatedSegment { path, file } = self.next.take().expect("prepare_next sets the next segment");
         self.encoder.crc_record();
         self.encoder.record(Kind::Metadata, &self.metadata);
         if !self.hard_state.is_empty() {
@@ -317,7 +317,7 @@ impl Wal {
             self.disk.sync_dir(&self.dir).map_err(io_at(&self.dir, "sync"))?;
         }
         self.offset = self.encoder.buffer.len() as u64;
-        (self.head, self.zeroed) = (self.offset, 0);
+        (self.header_end, self.zeroed) = (self.offset, 0);
         self.encoder.buffer.clear();
         tracing::info!(path = %target.display(), "created a new WAL segment");
         self.segments.push(Segment { name, path: target, file });
@@ -328,13 +328,13 @@ impl Wal {
         self.segments.last().expect("a WAL has at least one segment")
     }
 
-    fn alive(&self) -> Result<(), WalError> {
+    fn check_not_poisoned(&self) -> Result<(), WalError> {
         if self.poisoned { Err(WalError::Poisoned { path: self.tail().path.clone() }) } else { Ok(()) }
     }
 
-    fn poison_on_error(&mut self, outcome: Result<(), WalError>) -> Result<(), WalError> {
-        self.poisoned |= outcome.is_err();
-        outcome
+    fn poison_on_error(&mut self, result: Result<(), WalError>) -> Result<(), WalError> {
+        self.poisoned |= result.is_err();
+        result
     }
 
     fn flush_if_large(&mut self) -> Result<(), WalError> {
@@ -343,7 +343,7 @@ impl Wal {
 }
 
 /// A WAL that has been locked and replayed but not modified, so the caller can still reject it before it is repaired.
-pub struct Opening {
+pub struct Recovery {
     disk: SharedDisk,
     dir: PathBuf,
     segments: Vec<Segment>,
@@ -353,40 +353,40 @@ pub struct Opening {
     hard_state: HardState,
 }
 
-impl Opening {
+impl Recovery {
     /// Locks the WAL and replays it from the raft snapshot `at`.
     ///
     /// # Errors
     /// Fails if the WAL is locked, is corrupted or does not contain the snapshot, and on I/O errors.
-    pub fn open(disk: SharedDisk, dir: &Path, at: &WalSnapshot) -> Result<(Opening, Replay), WalError> {
+    pub fn open(disk: SharedDisk, dir: &Path, at: &WalSnapshot) -> Result<(Recovery, Replay), WalError> {
         let names = segment::list_from(disk.as_ref(), dir, at.index)?;
         let segments: Result<Vec<_>, _> = names.iter().map(|n| segment::open_locked(disk.as_ref(), dir, *n)).collect();
         let segments = segments?;
         let mut collector = Collector::new(at);
-        let end = scan(&segments, &mut |place, kind, data| collector.visit(&place, kind, data))?;
+        let end = scan(&segments, &mut |location, kind, data| collector.visit(&location, kind, data))?;
         let last_index = collector.last_index;
         let replay = collector.finish(dir)?;
         let (metadata, hard_state) = (replay.metadata.clone(), replay.hard_state);
-        Ok((Opening { disk, dir: dir.to_path_buf(), segments, end, last_index, metadata, hard_state }, replay))
+        Ok((Recovery { disk, dir: dir.to_path_buf(), segments, end, last_index, metadata, hard_state }, replay))
     }
 
     /// Describes the torn record that ended the replay, if any. A corrupted length or sector in the middle of the WAL looks like a torn final write. The caller can distinguish the two because records from later syncs follow only the former.
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn behind_torn(&self) -> Result<Option<Behind>, WalError> {
-        behind_torn(&self.segments, self.end)
+    pub fn torn_record(&self) -> Result<Option<TornRecord>, WalError> {
+        torn_record(&self.segments, self.end)
     }
 
     /// Prepares the WAL for appending. Removes temporary files, repairs a torn tail (keeping a copy of the segment as `<name>.broken`), then rewrites and syncs the tail.
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn settle(self, options: WalOptions) -> Result<Wal, WalError> {
-        let Opening { disk, dir, segments, end, last_index, metadata, hard_state } = self;
-        clear_leftovers(disk.as_ref(), &dir)?;
+    pub fn finish(self, options: WalOptions) -> Result<Wal, WalError> {
+        let Recovery { disk, dir, segments, end, last_index, metadata, hard_state } = self;
+        remove_temp_segments(disk.as_ref(), &dir)?;
         let tail = segments.last().expect("list_from returns at least one segment");
-        settle_tail(disk.as_ref(), &dir, tail, end, options.segment_bytes)?;
+        repair_tail(disk.as_ref(), &dir, tail, end, options.segment_bytes)?;
         Ok(Wal {
             disk,
             dir,
@@ -398,7 +398,7 @@ impl Opening {
             offset: end.offset,
             zeroed: 0,
             // The header size of a reopened segment is not tracked. At worst, the segment is cut early.
-            head: 0,
+            header_end: 0,
             encoder: Encoder::new(end.crc),
             unsynced: false,
             next: None,
@@ -410,7 +410,7 @@ impl Opening {
 
 /// A partially written or corrupted record at which WAL replay stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Behind {
+pub struct TornRecord {
     pub path: PathBuf,
     /// Byte offset of the torn record in its segment.
     pub offset: u64,
@@ -419,7 +419,7 @@ pub struct Behind {
 }
 
 /// Removes unused preallocated segments (`0.tmp` and `1.tmp`, the same names as in Go etcd).
-fn clear_leftovers(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+fn remove_temp_segments(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     for name in disk.read_dir(dir).map_err(io_at(dir, "list"))? {
         let prepared = name.strip_suffix(".tmp").is_some_and(|n| n.bytes().all(|b| b.is_ascii_digit()));
         if prepared {
@@ -431,10 +431,10 @@ fn clear_leftovers(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
 }
 
 /// Fails if the directory contains anything other than `.tmp` files, `.broken` files and `lost+found`, which ext4 creates at the root of a file system.
-fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+fn check_dir_unused(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     let names = disk.read_dir(dir).map_err(io_at(dir, "list"))?;
     match names.into_iter().find(|n| !n.ends_with(".tmp") && !n.ends_with(".broken") && n != "lost+found") {
-        Some(name) => Err(WalError::Foreign { dir: dir.to_path_buf(), name }),
+        Some(name) => Err(WalError::DirNotEmpty { dir: dir.to_path_buf(), name }),
         None => Ok(()),
     }
 }
@@ -443,15 +443,15 @@ fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
 fn create_directory(
     disk: &dyn Disk,
     dir: &Path,
-    name: Name,
-    head: &[u8],
+    name: SegmentName,
+    header: &[u8],
     segment_bytes: u64,
 ) -> Result<Box<dyn File>, WalError> {
     disk.create_dir_all(dir, DIR_MODE).map_err(io_at(dir, "create"))?;
-    refuse_foreign(disk, dir)?;
+    check_dir_unused(disk, dir)?;
     let temporary = dir.join("0.tmp");
     let file = new_file(disk, &temporary, segment_bytes)?;
-    file.write_at(head, 0).map_err(io_at(&temporary, "write to"))?;
+    file.write_at(header, 0).map_err(io_at(&temporary, "write to"))?;
     if !failpoint::mutant!("newLogSyncSkipped") {
         file.sync_all().map_err(io_at(&temporary, "sync"))?;
     }
@@ -479,9 +479,9 @@ fn new_file(disk: &dyn Disk, path: &Path, bytes: u64) -> Result<Box<dyn File>, W
 }
 
 /// Rewrites the valid part of the tail segment, zeroes the rest and syncs the file. A torn segment is backed up first. The unused part stays allocated, because another writer could take the space on a full disk.
-fn settle_tail(disk: &dyn Disk, dir: &Path, tail: &Segment, end: End, segment_bytes: u64) -> Result<(), WalError> {
+fn repair_tail(disk: &dyn Disk, dir: &Path, tail: &Segment, end: End, segment_bytes: u64) -> Result<(), WalError> {
     if end.torn {
-        keep_torn(disk, tail)?;
+        back_up_torn_segment(disk, tail)?;
         tracing::info!(path = %tail.path.display(), offset = end.offset, error = "unexpected EOF", "repaired WAL");
     }
     // After a failed sync, the kernel marks the unwritten pages clean. Rewrite them so that the next sync persists them.
@@ -527,7 +527,7 @@ fn clear_from(tail: &Segment, offset: u64) -> Result<(), WalError> {
 }
 
 /// Copies a torn segment to `<name>.broken` for later diagnosis. Skips the copy if the disk is full, because recovery does not need it.
-fn keep_torn(disk: &dyn Disk, tail: &Segment) -> Result<(), WalError> {
+fn back_up_torn_segment(disk: &dyn Disk, tail: &Segment) -> Result<(), WalError> {
     let mut broken = tail.path.as_os_str().to_owned();
     broken.push(".broken");
     let broken = PathBuf::from(broken);
@@ -536,12 +536,12 @@ fn keep_torn(disk: &dyn Disk, tail: &Segment) -> Result<(), WalError> {
     let len = tail.file.len().map_err(io_at(&tail.path, "stat"))?;
     let written = copy_bytes(tail, len, &broken, copy.as_ref());
     match written.and_then(|()| copy.sync_all().map_err(io_at(&broken, "sync"))) {
-        Err(e) if e.is_for_want_of_room() => {
+        Err(e) if e.is_disk_full() => {
             drop(copy);
             tracing::warn!(path = %broken.display(), "disk is full; repairing the torn WAL segment without a backup copy");
             disk.remove_file(&broken).map_err(io_at(&broken, "remove"))
         }
-        kept => kept,
+        result => result,
     }
 }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use disk::{Crash, Fault, SharedDisk, SimDisk, SimOptions};
 use std::path::{Path, PathBuf};
 use wal::snap::Snapshotter;
-use wal::{Opening, Replay, Wal, WalError, WalOptions, WalSnapshot, valid_snapshots};
+use wal::{Recovery, Replay, Wal, WalError, WalOptions, WalSnapshot, valid_snapshots};
 
 const DIR: &str = "/m/wal";
 const OPTIONS: WalOptions = WalOptions { segment_bytes: 2048, buffer_bytes: 700 };
@@ -46,7 +46,7 @@ fn create(disk: &SharedDisk) -> Result<Wal, WalError> {
 }
 
 #[test]
-fn a_new_segment_has_the_bytes_that_go_writes() {
+fn new_segment_matches_go_format() {
     let (sim, disk) = sim(1);
     let mut wal = create(&disk).unwrap();
     wal.append(&HardState { term: 1, vote: 0, commit: 1 }, &[]).unwrap();
@@ -61,7 +61,7 @@ fn a_new_segment_has_the_bytes_that_go_writes() {
 }
 
 #[test]
-fn a_segment_that_go_wrote_is_read() {
+fn reads_segment_written_by_go() {
     let (_sim, disk) = sim(1);
     disk.create_dir_all(Path::new(DIR), 0o700).unwrap();
     let fixture = include_bytes!("fixtures/go-3.7.wal");
@@ -74,7 +74,7 @@ fn a_segment_that_go_wrote_is_read() {
     assert_eq!(valid_snapshots(&disk, Path::new(DIR)).unwrap(), [start()]);
 
     // Writing the same records gives the same bytes.
-    let (again, disk) = sim_again();
+    let (again, disk) = second_sim();
     let mut wal = Wal::create(disk.clone(), Path::new(DIR), replay.metadata.clone(), WalOptions::default()).unwrap();
     wal.append(&HardState::default(), &replay.entries[..1]).unwrap();
     wal.sync().unwrap();
@@ -83,12 +83,12 @@ fn a_segment_that_go_wrote_is_read() {
     assert_eq!(ours[..used], fixture[..used]);
 }
 
-fn sim_again() -> (SimDisk, SharedDisk) {
+fn second_sim() -> (SimDisk, SharedDisk) {
     sim(2)
 }
 
 #[test]
-fn entries_states_and_snapshots_come_back_across_segments() {
+fn records_round_trip_across_segments() {
     let (sim, disk) = sim(1);
     let mut wal = create(&disk).unwrap();
     let entries: Vec<Entry> = (1..=60).map(|i| entry(1, i, (i as usize * 37) % 400)).collect();
@@ -126,7 +126,7 @@ fn entries_states_and_snapshots_come_back_across_segments() {
 
 /// Regression test for cluster simulator seed 11917: when a member's raft log ended at its snapshot, replay resurrected entries that a leader had overwritten.
 #[test]
-fn what_a_leader_replaced_does_not_come_back_behind_a_snapshot() {
+fn replay_from_snapshot_drops_overwritten_entries() {
     let (_sim, disk) = sim(1);
     let mut wal = create(&disk).unwrap();
     let append = |wal: &mut Wal, term, range: std::ops::RangeInclusive<u64>| {
@@ -150,7 +150,7 @@ fn what_a_leader_replaced_does_not_come_back_behind_a_snapshot() {
 
 /// Leaders of several terms overwrite the member's entries at and after the index of its later snapshot.
 #[test]
-fn what_was_appended_behind_replaced_entries_is_replaced_too() {
+fn replay_drops_entries_appended_after_overwritten_entries() {
     // Each case lists the term and index range of each append, then the entries expected after the snapshot at index 5, term 5.
     type History<'a> = &'a [(u64, std::ops::RangeInclusive<u64>)];
     let cases: [(History<'_>, &[(u64, u64)]); 5] = [
@@ -182,7 +182,7 @@ fn what_was_appended_behind_replaced_entries_is_replaced_too() {
 }
 
 #[test]
-fn a_failed_sync_poisons_the_log_and_its_tail_is_settled_at_open() {
+fn failed_sync_poisons_wal_and_reopen_persists_tail() {
     let (sim, disk) = sim(1);
     let mut wal = create(&disk).unwrap();
     // The entry must span several pages, because truncating the file would rewrite the last page anyway.
@@ -199,11 +199,11 @@ fn a_failed_sync_poisons_the_log_and_its_tail_is_settled_at_open() {
 }
 
 #[test]
-fn what_a_failed_start_had_cleared_behind_the_log_is_cleared_again() {
+fn open_zeroes_tail_again_after_failed_sync() {
     const PAGE: u64 = 4096;
     let (sim, disk) = sim(1);
     let options = WalOptions { segment_bytes: 4 * PAGE, ..OPTIONS };
-    singles(&mut Wal::create(disk.clone(), Path::new(DIR), metadata(), options).unwrap(), 1..=3);
+    append_one_by_one(&mut Wal::create(disk.clone(), Path::new(DIR), metadata(), options).unwrap(), 1..=3);
     // Simulate a torn write whose first sectors were lost in a power failure.
     let path = sim.list()[0].clone();
     let file = disk.open(&path, disk::OpenOptions::write()).unwrap();
@@ -214,8 +214,8 @@ fn what_a_failed_start_had_cleared_behind_the_log_is_cleared_again() {
     assert!(matches!(open(), Err(WalError::Io { .. })));
     assert_eq!(open().unwrap(), 3);
     sim.reboot(Crash::Lose);
-    let behind = &sim.read_whole(&path).unwrap()[PAGE as usize..];
-    assert!(behind.iter().all(|byte| *byte == 0), "the segment must be zeroed after the last record");
+    let unused = &sim.read_whole(&path).unwrap()[PAGE as usize..];
+    assert!(unused.iter().all(|byte| *byte == 0), "the segment must be zeroed after the last record");
 }
 
 /// The batches appended to the WAL, and how many of them were synced.
@@ -227,7 +227,7 @@ struct Model {
 }
 
 /// Runs a fixed workload until it completes or the disk crashes.
-fn history(disk: &SharedDisk, model: &mut Model) -> Result<(), WalError> {
+fn run_workload(disk: &SharedDisk, model: &mut Model) -> Result<(), WalError> {
     let mut wal = create(disk)?;
     model.created = true;
     for round in 0..14u64 {
@@ -255,13 +255,13 @@ fn history(disk: &SharedDisk, model: &mut Model) -> Result<(), WalError> {
 }
 
 #[test]
-fn a_crash_at_any_operation_loses_nothing_synced_and_invents_nothing() {
+fn crash_at_any_operation_recovers_a_prefix_with_all_synced_entries() {
     for crash in [Crash::Lose, Crash::Random, Crash::Keep] {
         for n in 0.. {
             let (sim, disk) = sim(n * 31 + 7);
             let mut model = Model::default();
             sim.crash_after(n);
-            let finished = history(&disk, &mut model).is_ok();
+            let finished = run_workload(&disk, &mut model).is_ok();
             sim.reboot(crash);
             check_recovery(&sim, &disk, &model, crash, n);
             if finished {
@@ -298,7 +298,7 @@ fn check_recovery(sim: &SimDisk, disk: &SharedDisk, model: &Model, crash: Crash,
 fn flipped_bits_are_reported_or_harmless() {
     let (sim, disk) = sim(1);
     let mut model = Model::default();
-    history(&disk, &mut model).unwrap();
+    run_workload(&disk, &mut model).unwrap();
     let all = model.appended.concat();
     let mut reported = 0;
     for path in sim.list() {
@@ -316,21 +316,21 @@ fn flipped_bits_are_reported_or_harmless() {
 }
 
 #[test]
-fn a_truncated_tail_is_torn_and_a_truncated_middle_is_damage() {
+fn truncation_is_tolerated_only_in_last_segment() {
     let (sim, disk) = sim(1);
-    history(&disk, &mut Model::default()).unwrap();
+    run_workload(&disk, &mut Model::default()).unwrap();
     let paths: Vec<PathBuf> = sim.list();
     for (i, path) in paths.iter().enumerate() {
         let whole = sim.read_whole(path).unwrap();
         let file = disk.open(path, disk::OpenOptions::write()).unwrap();
         for len in (1..whole.len() as u64).step_by(13) {
             file.set_len(len).unwrap();
-            let outcome = Wal::read_only(&disk, Path::new(DIR), &start());
+            let result = Wal::read_only(&disk, Path::new(DIR), &start());
             if i > 0 && i + 1 == paths.len() {
-                assert!(outcome.is_ok(), "{len}: {:?}", outcome.err());
+                assert!(result.is_ok(), "{len}: {:?}", result.err());
             }
             if i + 1 < paths.len() {
-                assert!(outcome.is_err(), "{path:?} {len}");
+                assert!(result.is_err(), "{path:?} {len}");
             }
             file.write_at(&whole, 0).unwrap();
         }
@@ -338,7 +338,7 @@ fn a_truncated_tail_is_torn_and_a_truncated_middle_is_damage() {
 }
 
 #[test]
-fn snapshot_files_come_back_and_broken_ones_are_set_aside() {
+fn snap_files_round_trip_and_corrupted_ones_are_renamed() {
     let (sim, disk) = sim(1);
     let dir = Path::new("/m/snap");
     let snaps = Snapshotter::new(disk.clone(), dir);
@@ -359,11 +359,11 @@ fn snapshot_files_come_back_and_broken_ones_are_set_aside() {
     disk.open(&dir.join("tmp123"), disk::OpenOptions::create()).unwrap();
     disk.open(&dir.join("0000000000000004.snap.db"), disk::OpenOptions::create()).unwrap();
     disk.open(&dir.join("0000000000000006.snap.db"), disk::OpenOptions::create()).unwrap();
-    snaps.clear_leftovers(Some(6)).unwrap();
+    snaps.remove_orphans(Some(6)).unwrap();
     assert!(sim.list().iter().any(|p| p.ends_with("the database snapshot to be installed must be kept")), "it is to be adopted");
     assert!(!sim.list().iter().any(|p| p.ends_with("an orphaned database snapshot must be deleted")), "nobody will ask for it");
-    for image in ["0000000000000008.snap.db", "0000000000000009.snap.db"] {
-        disk.open(&dir.join(image), disk::OpenOptions::create()).unwrap();
+    for name in ["0000000000000008.snap.db", "0000000000000009.snap.db"] {
+        disk.open(&dir.join(name), disk::OpenOptions::create()).unwrap();
     }
     snaps.purge(1, 8, 5).unwrap();
     assert_eq!(snaps.list().unwrap().len(), 2, "snapshot 5 must be kept because it is the newest in the WAL");
@@ -374,7 +374,7 @@ fn snapshot_files_come_back_and_broken_ones_are_set_aside() {
 }
 
 /// Appends and syncs entries one at a time, each with a `HardState` that commits the previous one, as a single-voter cluster does.
-fn singles(wal: &mut Wal, entries: std::ops::RangeInclusive<u64>) {
+fn append_one_by_one(wal: &mut Wal, entries: std::ops::RangeInclusive<u64>) {
     for index in entries {
         wal.append(&HardState { term: 1, vote: 1, commit: index - 1 }, &[entry(1, index, 40)]).unwrap();
         wal.sync().unwrap();
@@ -382,82 +382,82 @@ fn singles(wal: &mut Wal, entries: std::ops::RangeInclusive<u64>) {
 }
 
 #[test]
-fn a_damaged_length_is_told_from_a_torn_write_by_what_stands_behind_it() {
+fn later_commits_distinguish_corrupted_length_from_torn_write() {
     let (sim, disk) = sim(3);
     let mut wal = create(&disk).unwrap();
-    singles(&mut wal, 1..=12);
+    append_one_by_one(&mut wal, 1..=12);
     drop(wal);
     sim.reboot(Crash::Keep);
     let path = Path::new(DIR).join("0000000000000000-0000000000000000.wal");
-    let (clean, _) = Opening::open(disk.clone(), Path::new(DIR), &start()).unwrap();
-    assert_eq!(clean.behind_torn().unwrap(), None);
+    let (clean, _) = Recovery::open(disk.clone(), Path::new(DIR), &start()).unwrap();
+    assert_eq!(clean.torn_record().unwrap(), None);
     assert_eq!(Wal::inspect(&disk, Path::new(DIR), &start()).unwrap().1, None);
     drop(clean);
     let bytes = disk.read(&path, 1 << 20).unwrap();
     // For each frame in turn, flip a bit so that its length extends past the end of the file.
-    let (mut at, mut told) = (0, 0);
+    let (mut at, mut detected) = (0, 0);
     while let Some(head) = bytes.get(at..at + 8).filter(|head| head.iter().any(|b| *b != 0)) {
         let word = u64::from_le_bytes(head.try_into().unwrap());
         let size = (word & 0xff_ffff_ffff_ffff) as usize;
         assert!(sim.corrupt(&path, at as u64 + 3, 0x08));
-        if let Ok((opening, replay)) = Opening::open(disk.clone(), Path::new(DIR), &start()) {
-            let behind = opening.behind_torn().unwrap().expect("a length past the end of the file must be reported as a torn record");
-            assert_eq!(behind.offset, at as u64);
+        if let Ok((recovery, replay)) = Recovery::open(disk.clone(), Path::new(DIR), &start()) {
+            let torn = recovery.torn_record().unwrap().expect("a length past the end of the file must be reported as a torn record");
+            assert_eq!(torn.offset, at as u64);
             let last = replay.entries.last().map_or(0, |e| e.index);
             // Corruption in the last two entries is undetectable, because no verifiable record with a higher commit index follows them.
-            assert!(behind.commit > last || last >= 10, "at {at}: {behind:?}, last {last}");
-            told += usize::from(behind.commit > last);
+            assert!(torn.commit > last || last >= 10, "at {at}: {torn:?}, last {last}");
+            detected += usize::from(torn.commit > last);
             // Read-only inspection reports the same result.
-            assert_eq!(Wal::inspect(&disk, Path::new(DIR), &start()).unwrap(), (replay, Some(behind)));
+            assert_eq!(Wal::inspect(&disk, Path::new(DIR), &start()).unwrap(), (replay, Some(torn)));
         }
         assert!(sim.corrupt(&path, at as u64 + 3, 0x08));
         at += 8 + size.next_multiple_of(8);
     }
-    assert!(told > 15, "{told}");
+    assert!(detected > 15, "{detected}");
 }
 
 #[test]
-fn a_torn_write_has_nothing_behind_it_that_commits_it() {
+fn torn_write_is_not_followed_by_a_higher_commit_index() {
     for seed in 0..40 {
         let (sim, disk) = sim(seed);
         let mut wal = create(&disk).unwrap();
-        singles(&mut wal, 1..=5);
+        append_one_by_one(&mut wal, 1..=5);
         // One unsynced batch, partly written.
         let batch: Vec<_> = (6..=40).map(|index| entry(1, index, 700)).collect();
         wal.append(&HardState { term: 1, vote: 1, commit: 5 }, &batch).unwrap();
         wal.flush().unwrap();
         drop(wal);
         sim.reboot(Crash::Random);
-        let Ok((opening, replay)) = Opening::open(disk.clone(), Path::new(DIR), &start()) else { continue };
+        let Ok((recovery, replay)) = Recovery::open(disk.clone(), Path::new(DIR), &start()) else { continue };
         let last = replay.entries.last().map_or(0, |e| e.index);
-        if let Some(behind) = opening.behind_torn().unwrap() {
-            assert!(behind.commit <= last, "seed {seed}: {behind:?}, last {last}");
+        if let Some(torn) = recovery.torn_record().unwrap() {
+            assert!(torn.commit <= last, "seed {seed}: {torn:?}, last {last}");
         }
-        opening.settle(WalOptions::default()).unwrap();
+        recovery.finish(WalOptions::default()).unwrap();
     }
 }
 
 #[test]
-fn a_full_disk_takes_the_next_segment_but_not_this_one() {
+fn full_disk_fails_preallocation_but_not_appends() {
     let (sim, disk) = sim(1);
     let mut wal = create(&disk).unwrap();
     sim.inject(Fault::Full(0));
     assert!(wal.prepare_next().is_err());
     assert!(disk.read_dir(Path::new(DIR)).unwrap().iter().all(|name| !name.ends_with(".tmp")), "a failed preallocation must not leave a temporary file");
-    singles(&mut wal, 1..=3);
+    append_one_by_one(&mut wal, 1..=3);
     sim.inject(Fault::Heal);
     wal.prepare_next().unwrap();
-    assert_eq!(wal.room(), None);
+    assert_eq!(wal.tail_space(), None);
     drop(wal);
     assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), 3);
 }
 
 #[test]
-fn a_torn_log_is_copied_for_people_and_opens_without_that_on_a_full_disk() {
+fn torn_segment_is_backed_up_unless_disk_is_full() {
     for fault in [Fault::Heal, Fault::Full(0)] {
         let (sim, disk) = sim(1);
         let mut wal = create(&disk).unwrap();
-        singles(&mut wal, 1..=3);
+        append_one_by_one(&mut wal, 1..=3);
         drop(wal);
         let path = Path::new(DIR).join("0000000000000000-0000000000000000.wal");
         let bytes = disk.read(&path, 1 << 20).unwrap();
@@ -478,36 +478,36 @@ fn a_torn_log_is_copied_for_people_and_opens_without_that_on_a_full_disk() {
 
 /// The member crashes between recording a leader's snapshot and the `HardState` that commits it. After the restart, the leader replicates the entries instead.
 #[test]
-fn a_snapshot_that_the_log_did_not_go_on_from_is_no_place_to_start() {
+fn valid_snapshots_excludes_snapshot_that_was_never_installed() {
     let (_sim, disk) = sim(1);
     let mut wal = create(&disk).unwrap();
-    singles(&mut wal, 1..=5);
+    append_one_by_one(&mut wal, 1..=5);
     wal.save_snapshot(&at(4, 1)).unwrap();
     wal.save_snapshot(&at(9, 1)).unwrap();
-    singles(&mut wal, 6..=12);
+    append_one_by_one(&mut wal, 6..=12);
     assert_eq!(valid_snapshots(&disk, Path::new(DIR)).unwrap(), [start(), at(4, 1)]);
 }
 
 #[test]
-fn an_empty_directory_that_is_there_already_is_used() {
+fn create_accepts_existing_empty_directory() {
     let (_, disk) = sim(1);
     disk.create_dir_all(Path::new(DIR), 0o700).unwrap();
     let mut wal = create(&disk).unwrap();
-    singles(&mut wal, 1..=3);
+    append_one_by_one(&mut wal, 1..=3);
     drop(wal);
     assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), 3);
 }
 
 /// Even if the disk fills up, preallocated space covers the capacity that `append_capacity` reports.
 #[test]
-fn on_a_full_disk_a_record_that_would_cross_a_segment_s_end_begins_the_next() {
+fn appends_within_capacity_succeed_on_full_disk() {
     for size in [100, 500, 900] {
         let (sim, disk) = sim(1);
         let mut wal = create(&disk).unwrap();
         wal.prepare_next().unwrap();
         sim.inject(Fault::Full(0));
         let mut index = 0;
-        while wal.takes(0) >= (size + wal::RECORD_BYTES) as u64 {
+        while wal.append_capacity(0) >= (size + wal::RECORD_OVERHEAD_BYTES) as u64 {
             index += 1;
             let state = HardState { term: 1, vote: 1, commit: index - 1 };
             wal.append(&state, &[entry(1, index, size)]).unwrap();
@@ -521,15 +521,15 @@ fn on_a_full_disk_a_record_that_would_cross_a_segment_s_end_begins_the_next() {
 }
 
 #[test]
-fn the_top_of_a_file_system_of_its_own_takes_a_log() {
+fn create_ignores_lost_and_found_directory() {
     let (_sim, disk) = sim(1);
     disk.create_dir_all(&Path::new(DIR).join("lost+found"), 0o700).unwrap();
-    singles(&mut create(&disk).unwrap(), 1..=3);
+    append_one_by_one(&mut create(&disk).unwrap(), 1..=3);
     assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), 3);
 }
 
 #[test]
-fn zeros_go_ahead_of_small_writes_now_and_then_and_of_large_ones_never() {
+fn only_small_writes_trigger_zeroing_ahead() {
     // 300,000 bytes plus framing span three 128 KiB zeroing steps, or all four quarters of a small segment.
     for (segment, count, size, zeroings) in [(999_000, 300, 1000, 3), (350_000, 300, 1000, 4), (350_000, 30, 10_000, 0)]
     {
@@ -550,14 +550,14 @@ fn zeros_go_ahead_of_small_writes_now_and_then_and_of_large_ones_never() {
 }
 
 #[test]
-fn the_log_does_without_zeros_that_have_no_room_but_not_with_a_disk_that_fails() {
-    for (fault, goes_on) in [(Fault::FullWrite { after: 1 }, true), (Fault::Write { after: 1 }, false)] {
+fn zeroing_ahead_ignores_disk_full_but_not_io_errors() {
+    for (fault, succeeds) in [(Fault::FullWrite { after: 1 }, true), (Fault::Write { after: 1 }, false)] {
         let (sim, disk) = sim(1);
         let mut wal = create(&disk).unwrap();
         sim.inject(fault);
         wal.append(&HardState::default(), &[entry(1, 1, 10)]).unwrap();
-        assert_eq!([wal.sync().is_ok(), wal.sync().is_ok()], [goes_on; 2]);
+        assert_eq!([wal.sync().is_ok(), wal.sync().is_ok()], [succeeds; 2]);
         sim.reboot(Crash::Lose);
-        assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), usize::from(goes_on));
+        assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), usize::from(succeeds));
     }
 }

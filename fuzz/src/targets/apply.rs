@@ -1,7 +1,7 @@
 //! Fuzzes the application of raft entries and the loading of backend records. A panic while applying an entry would crash every member of the cluster.
 
-use super::world::{DB, disk, entry, read, store, store_options, write};
-use super::{EMPTY, named};
+use super::fixtures::{DB, disk, entry, read, store, store_options, write};
+use super::{EMPTY, checked_ok};
 use crate::{Shape, Target};
 use api::pb::authpb;
 use api::pb::etcdserverpb as pb;
@@ -69,7 +69,7 @@ pub const RECORDS: Target = Target {
     ..EMPTY
 };
 
-fn internal(fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Vec<u8> {
+fn internal_request(fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Vec<u8> {
     let header = pb::RequestHeader { id: 7, ..pb::RequestHeader::default() };
     let mut request = pb::InternalRaftRequest { header: Some(header), ..pb::InternalRaftRequest::default() };
     fill(&mut request);
@@ -97,20 +97,20 @@ pub fn requests() -> Vec<Vec<u8>> {
         failure: vec![op(Request::RequestRange(range.clone()))],
     };
     let first = vec![
-        internal(|r| r.put = Some(put)),
-        internal(|r| r.delete_range = Some(delete)),
-        internal(|r| r.range = Some(range)),
-        internal(|r| r.txn = Some(txn)),
-        internal(|r| r.compaction = Some(pb::CompactionRequest { revision: 1, physical: true })),
-        internal(|r| r.lease_grant = Some(pb::LeaseGrantRequest { ttl: 60, id: 5 })),
-        internal(|r| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: 5 })),
-        internal(|r| r.alarm = Some(pb::AlarmRequest { action: 1, member_id: 1, alarm: 1 })),
-        internal(|r| {
+        internal_request(|r| r.put = Some(put)),
+        internal_request(|r| r.delete_range = Some(delete)),
+        internal_request(|r| r.range = Some(range)),
+        internal_request(|r| r.txn = Some(txn)),
+        internal_request(|r| r.compaction = Some(pb::CompactionRequest { revision: 1, physical: true })),
+        internal_request(|r| r.lease_grant = Some(pb::LeaseGrantRequest { ttl: 60, id: 5 })),
+        internal_request(|r| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: 5 })),
+        internal_request(|r| r.alarm = Some(pb::AlarmRequest { action: 1, member_id: 1, alarm: 1 })),
+        internal_request(|r| {
             let ver = "3.7.0".to_owned();
             r.cluster_version_set = Some(api::pb::membershippb::ClusterVersionSetRequest { ver });
         }),
-        internal(|r| r.alarm = Some(pb::AlarmRequest { action: 2, member_id: 1, alarm: 1 })),
-        first_put(),
+        internal_request(|r| r.alarm = Some(pb::AlarmRequest { action: 2, member_id: 1, alarm: 1 })),
+        sample_put(),
     ];
     [first, small_requests(), auth_requests()].concat()
 }
@@ -120,11 +120,11 @@ fn small_requests() -> Vec<Vec<u8>> {
     let checkpoints = vec![pb::LeaseCheckpoint { id: 6, remaining_ttl: 7 }];
     let member_attributes = Some(Attributes { name: "b".into(), client_urls: vec!["http://b:1".into()] });
     vec![
-        internal(|r| r.lease_grant = Some(pb::LeaseGrantRequest { ttl: 60, id: 6 })),
-        internal(|r| r.lease_checkpoint = Some(pb::LeaseCheckpointRequest { checkpoints })),
-        internal(|r| r.cluster_member_attr_set = Some(ClusterMemberAttrSetRequest { member_id: 7, member_attributes })),
-        internal(|r| r.downgrade_info_set = Some(DowngradeInfoSetRequest { enabled: true, ver: "3.6.0".into() })),
-        internal(|r| r.downgrade_info_set = Some(DowngradeInfoSetRequest { enabled: false, ver: String::new() })),
+        internal_request(|r| r.lease_grant = Some(pb::LeaseGrantRequest { ttl: 60, id: 6 })),
+        internal_request(|r| r.lease_checkpoint = Some(pb::LeaseCheckpointRequest { checkpoints })),
+        internal_request(|r| r.cluster_member_attr_set = Some(ClusterMemberAttrSetRequest { member_id: 7, member_attributes })),
+        internal_request(|r| r.downgrade_info_set = Some(DowngradeInfoSetRequest { enabled: true, ver: "3.6.0".into() })),
+        internal_request(|r| r.downgrade_info_set = Some(DowngradeInfoSetRequest { enabled: false, ver: String::new() })),
     ]
 }
 
@@ -141,80 +141,80 @@ fn auth_requests() -> Vec<Vec<u8>> {
         name: "r".into(),
         perm: Some(authpb::Permission { perm_type: 2, key: key.into(), range_end: range_end.into() }),
     };
-    let changed = pb::AuthUserChangePasswordRequest {
+    let change_password = pb::AuthUserChangePasswordRequest {
         name: "u".into(),
         hashed_password: hashed_password(),
         ..pb::AuthUserChangePasswordRequest::default()
     };
-    let granted = |user: &str| pb::AuthUserGrantRoleRequest { user: user.into(), role: "r".into() };
-    let withdrawn = pb::AuthUserRevokeRoleRequest { name: "v".into(), role: "r".into() };
+    let grant_role = |user: &str| pb::AuthUserGrantRoleRequest { user: user.into(), role: "r".into() };
+    let revoke_role = pb::AuthUserRevokeRoleRequest { name: "v".into(), role: "r".into() };
     let key = Bytes::from_static(b"l");
-    let forbidden = pb::AuthRoleRevokePermissionRequest { role: "r".into(), key, range_end: Bytes::new() };
+    let revoke_permission = pb::AuthRoleRevokePermissionRequest { role: "r".into(), key, range_end: Bytes::new() };
     vec![
-        internal(|r| r.auth_user_add = Some(user("u"))),
-        internal(|r| r.auth_user_add = Some(user("v"))),
-        internal(|r| r.auth_user_change_password = Some(changed)),
-        internal(|r| r.auth_role_add = Some(role("r"))),
-        internal(|r| r.auth_role_add = Some(role("s"))),
-        internal(|r| r.auth_role_grant_permission = Some(permission(b"k", b"m"))),
-        internal(|r| r.auth_role_grant_permission = Some(permission(b"l", b""))),
-        internal(|r| r.auth_role_revoke_permission = Some(forbidden)),
-        internal(|r| r.auth_user_grant_role = Some(granted("u"))),
-        internal(|r| r.auth_user_grant_role = Some(granted("v"))),
-        internal(|r| r.auth_user_revoke_role = Some(withdrawn)),
-        internal(|r| r.auth_user_delete = Some(pb::AuthUserDeleteRequest { name: "v".into() })),
-        internal(|r| r.auth_role_delete = Some(pb::AuthRoleDeleteRequest { role: "s".into() })),
+        internal_request(|r| r.auth_user_add = Some(user("u"))),
+        internal_request(|r| r.auth_user_add = Some(user("v"))),
+        internal_request(|r| r.auth_user_change_password = Some(change_password)),
+        internal_request(|r| r.auth_role_add = Some(role("r"))),
+        internal_request(|r| r.auth_role_add = Some(role("s"))),
+        internal_request(|r| r.auth_role_grant_permission = Some(permission(b"k", b"m"))),
+        internal_request(|r| r.auth_role_grant_permission = Some(permission(b"l", b""))),
+        internal_request(|r| r.auth_role_revoke_permission = Some(revoke_permission)),
+        internal_request(|r| r.auth_user_grant_role = Some(grant_role("u"))),
+        internal_request(|r| r.auth_user_grant_role = Some(grant_role("v"))),
+        internal_request(|r| r.auth_user_revoke_role = Some(revoke_role)),
+        internal_request(|r| r.auth_user_delete = Some(pb::AuthUserDeleteRequest { name: "v".into() })),
+        internal_request(|r| r.auth_role_delete = Some(pb::AuthRoleDeleteRequest { role: "s".into() })),
         // AuthEnable fails here, because there is no root user.
-        internal(|r| r.auth_enable = Some(pb::AuthEnableRequest {})),
-        internal(|r| r.auth_disable = Some(pb::AuthDisableRequest {})),
+        internal_request(|r| r.auth_enable = Some(pb::AuthEnableRequest {})),
+        internal_request(|r| r.auth_disable = Some(pb::AuthDisableRequest {})),
     ]
 }
 
 /// Returns an encoded put request, used to give the store a key.
-pub fn first_put() -> Vec<u8> {
+pub fn sample_put() -> Vec<u8> {
     let put = pb::PutRequest { key: Bytes::from_static(b"k"), ..pb::PutRequest::default() };
-    internal(|r| r.put = Some(put))
+    internal_request(|r| r.put = Some(put))
 }
 
 /// Applies the input twice as a raft entry, and then compacts, flushes and reads back the store. Any error is acceptable, even a fatal one, but a panic is not.
 fn entries(input: &[u8]) -> bool {
     let disk = disk();
-    write(&disk, Path::new(DB), populated());
+    write(&disk, Path::new(DB), populated_db());
     let mut store = Store::open(disk, Path::new(DB), store_options()).expect("failed to open the fixture database");
     let next = store.consistent_index() + 1;
     for index in next..next + 2 {
         let entry = entry(index, input.to_vec());
-        let applied = named(store.apply(&entry)).is_some();
-        assert_eq!(applied, named(store::check_entry(&entry)).is_some(), "check_entry and apply disagree");
+        let applied = checked_ok(store.apply(&entry)).is_some();
+        assert_eq!(applied, checked_ok(store::check_entry(&entry)).is_some(), "check_entry and apply disagree");
         if !applied {
             return false;
         }
     }
-    store::oldest_reader(&entry(2, input.to_vec()));
-    settle(&mut store)
+    store::min_etcd_version(&entry(2, input.to_vec()));
+    flush_and_verify(&mut store)
 }
 
 /// Finishes any pending compaction, flushes the store, and asserts that the flush does not change the KV hash.
-fn settle(store: &mut Store) -> bool {
+fn flush_and_verify(store: &mut Store) -> bool {
     while store.compaction_phase().is_some() {
         store.compact_index(10);
-        let Some(mut checkpoint) = store.freeze_and_sweep(Some(store::SweepLimit { records: 10, bytes: 1 << 10 }))
+        let Some(mut flush) = store.freeze_and_sweep(Some(store::SweepLimit { records: 10, bytes: 1 << 10 }))
         else {
             continue;
         };
-        if named(checkpoint.run(&|_| ())).is_none() {
+        if checked_ok(flush.run(&|_| ())).is_none() {
             return false;
         }
-        store.checkpointed(checkpoint).expect("failed to complete a flush that was written");
+        store.finish_flush(flush).expect("failed to complete a flush that was written");
     }
     let (applied, _) = store.publish();
-    let before = named(applied.hash_kv(0, &|_| ()));
-    if let Some(mut checkpoint) = store.freeze() {
-        checkpoint.run(&|_| ()).expect("failed to flush the store");
-        store.checkpointed(checkpoint).expect("failed to complete the flush");
+    let before = checked_ok(applied.hash_kv(0, &|_| ()));
+    if let Some(mut flush) = store.freeze() {
+        flush.run(&|_| ()).expect("failed to flush the store");
+        store.finish_flush(flush).expect("failed to complete the flush");
     }
     let (applied, _) = store.publish();
-    assert_eq!(named(applied.hash_kv(0, &|_| ())), before, "a flush should not change the KV hash");
+    assert_eq!(checked_ok(applied.hash_kv(0, &|_| ())), before, "a flush should not change the KV hash");
     true
 }
 
@@ -239,18 +239,18 @@ fn conf_change_corpus() -> Vec<Vec<u8>> {
 
 /// Applies the input as a configuration change, once to a cluster with a voter and once to one with a learner.
 fn conf_changes(input: &[u8]) -> bool {
-    let mut understood = false;
+    let mut accepted = false;
     for learner in [false, true] {
         let mut store = store();
         let before = &conf_change_corpus()[usize::from(learner)];
         let before = Entry { index: 1, ..conf_entry(before.clone()) };
         store.apply_conf_change(&before).expect("failed to add the fixture member");
         let entry = conf_entry(input.to_vec());
-        let applied = named(store.apply_conf_change(&entry)).is_some();
-        assert!(applied || named(store::check_entry(&entry)).is_none(), "check_entry accepted an entry that cannot be applied");
-        understood |= applied && settle(&mut store);
+        let applied = checked_ok(store.apply_conf_change(&entry)).is_some();
+        assert!(applied || checked_ok(store::check_entry(&entry)).is_none(), "check_entry accepted an entry that cannot be applied");
+        accepted |= applied && flush_and_verify(&mut store);
     }
-    understood
+    accepted
 }
 
 /// Returns raft entries with v2 API requests, as written by etcd 3.5, and a v2 store snapshot.
@@ -282,7 +282,7 @@ fn v2_entries(input: &[u8]) -> bool {
     assert!(data.is_empty() || is_snapshot || store::V2Data::is_written_by(&entry(1, input.to_vec())));
     store::is_v2(&entry(1, input.to_vec()));
     let mut store = store();
-    (named(store.apply(&entry(1, input.to_vec()))).is_some() && settle(&mut store)) || is_snapshot
+    (checked_ok(store.apply(&entry(1, input.to_vec()))).is_some() && flush_and_verify(&mut store)) || is_snapshot
 }
 
 /// A key-value record in a backend bucket.
@@ -297,7 +297,7 @@ struct Record {
 }
 
 /// Returns the database file of a store that has applied one request of every kind.
-pub fn populated() -> &'static [u8] {
+pub fn populated_db() -> &'static [u8] {
     static FILE: LazyLock<Vec<u8>> = LazyLock::new(|| {
         let disk = disk();
         disk.create_dir_all(Path::new("/db"), 0o700).expect("failed to create the database directory");
@@ -308,7 +308,7 @@ pub fn populated() -> &'static [u8] {
             store.apply(&entry(index, request)).expect("failed to apply a fixture request");
         }
         store.set_storage_version(Some("3.7.0"));
-        settle(&mut store);
+        flush_and_verify(&mut store);
         drop(store);
         read(&disk, Path::new(DB))
     });
@@ -318,7 +318,7 @@ pub fn populated() -> &'static [u8] {
 /// Returns every record in the fixture database, plus some that Go etcd writes.
 fn record_corpus() -> Vec<Vec<u8>> {
     let disk = disk();
-    write(&disk, Path::new(DB), populated());
+    write(&disk, Path::new(DB), populated_db());
     let db = bolt::Db::open(disk, Path::new(DB), bolt::Options::default()).expect("failed to open the fixture database");
     let view = db.view();
     let mut all = Vec::new();
@@ -329,23 +329,23 @@ fn record_corpus() -> Vec<Vec<u8>> {
             all.push(Record { bucket: bucket.clone(), key, value }.encode_to_vec());
         }
     }
-    let more = |bucket: &'static str, key: &'static [u8], value: Vec<u8>| {
+    let record = |bucket: &'static str, key: &'static [u8], value: Vec<u8>| {
         let (bucket, key) = (Bytes::from_static(bucket.as_bytes()), Bytes::from_static(key));
         Record { bucket, key, value: value.into() }.encode_to_vec()
     };
     let lease = api::pb::leasepb::Lease { id: 9, ttl: 60, remaining_ttl: 7 };
     let kv = KeyValue { key: Bytes::from_static(b"k"), version: 1, lease: 9, ..KeyValue::default() };
-    all.push(more("lease", b"\0\0\0\0\0\0\0\x09", lease.encode_to_vec()));
-    all.push(more("key", b"\0\0\0\0\0\0\0\x09_\0\0\0\0\0\0\0\0", kv.encode_to_vec()));
-    all.push(more("key", b"\0\0\0\0\0\0\0\x0a_\0\0\0\0\0\0\0\0t", kv.encode_to_vec()));
-    all.push(more("members_removed", b"8e9e05c52164694d", b"removed".to_vec()));
-    all.push(more("cluster", b"downgrade", br#"{"target-version":"3.6.0","enabled":true}"#.to_vec()));
-    all.push(more("auth", b"authRevision", vec![0, 0, 0, 0, 0, 0, 0, 1]));
+    all.push(record("lease", b"\0\0\0\0\0\0\0\x09", lease.encode_to_vec()));
+    all.push(record("key", b"\0\0\0\0\0\0\0\x09_\0\0\0\0\0\0\0\0", kv.encode_to_vec()));
+    all.push(record("key", b"\0\0\0\0\0\0\0\x0a_\0\0\0\0\0\0\0\0t", kv.encode_to_vec()));
+    all.push(record("members_removed", b"8e9e05c52164694d", b"removed".to_vec()));
+    all.push(record("cluster", b"downgrade", br#"{"target-version":"3.6.0","enabled":true}"#.to_vec()));
+    all.push(record("auth", b"authRevision", vec![0, 0, 0, 0, 0, 0, 0, 1]));
     let user = authpb::User { name: "root".into(), roles: vec!["root".into(), "r".into()], ..authpb::User::default() };
-    all.push(more("authUsers", b"root", user.encode_to_vec()));
+    all.push(record("authUsers", b"root", user.encode_to_vec()));
     let permission = authpb::Permission { perm_type: 2, key: "k".into(), range_end: "l".into() };
     let role = authpb::Role { name: "r".into(), key_permission: vec![permission] };
-    all.push(more("authRoles", b"r", role.encode_to_vec()));
+    all.push(record("authRoles", b"r", role.encode_to_vec()));
     all
 }
 
@@ -353,7 +353,7 @@ fn record_corpus() -> Vec<Vec<u8>> {
 fn records(input: &[u8]) -> bool {
     let Ok(record) = Record::decode(input) else { return false };
     let disk = disk();
-    write(&disk, Path::new(DB), populated());
+    write(&disk, Path::new(DB), populated_db());
     let db = bolt::Db::open(disk.clone(), Path::new(DB), bolt::Options::default()).expect("failed to open the fixture database");
     let mut tx = db.begin().expect("failed to begin a write transaction");
     let put = tx
@@ -361,13 +361,13 @@ fn records(input: &[u8]) -> bool {
         .and_then(|()| tx.put(&record.bucket, record.key.clone(), record.value.clone(), Fill::Half))
         .and_then(|()| tx.commit());
     drop(db);
-    if named(put).is_none() {
+    if checked_ok(put).is_none() {
         return false;
     }
-    let Some(mut store) = named(Store::open(disk, Path::new(DB), store_options())) else { return false };
+    let Some(mut store) = checked_ok(Store::open(disk, Path::new(DB), store_options())) else { return false };
     for request in requests() {
         let index = store.consistent_index().saturating_add(1);
-        drop(named(store.apply(&entry(index, request))));
+        drop(checked_ok(store.apply(&entry(index, request))));
     }
-    settle(&mut store)
+    flush_and_verify(&mut store)
 }

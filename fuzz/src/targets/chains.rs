@@ -8,9 +8,9 @@ use std::sync::LazyLock;
 use tls::decoders::ChainVerifier;
 
 const ROOT: &[u8] = include_bytes!("../../corpus/chain/root.der");
-const BETWEEN: &[u8] = include_bytes!("../../corpus/chain/between.der");
+const INTERMEDIATE: &[u8] = include_bytes!("../../corpus/chain/between.der");
 const ANY_PURPOSE: &[u8] = include_bytes!("../../corpus/chain/any.der");
-const AUTHORITY: &[u8] = include_bytes!("../../corpus/chain/ca.der");
+const CA_LEAF: &[u8] = include_bytes!("../../corpus/chain/ca.der");
 const VERSION_1: &[u8] = include_bytes!("../../corpus/chain/one.der");
 
 /// A Unix time in January 2027, at which all corpus certificates are valid.
@@ -28,47 +28,47 @@ pub const CHAINS: Target = Target {
     ],
     corpus: || {
         let chains: [&[&[u8]]; 5] =
-            [&[VERSION_1], &[ANY_PURPOSE], &[AUTHORITY, BETWEEN], &[ROOT], &[AUTHORITY, VERSION_1, ROOT, BETWEEN]];
+            [&[VERSION_1], &[ANY_PURPOSE], &[CA_LEAF, INTERMEDIATE], &[ROOT], &[CA_LEAF, VERSION_1, ROOT, INTERMEDIATE]];
         // The second certificate is parsed but not needed. It has name constraints, policies and every form of
         // alternative name.
-        let extensions = shown(&[ANY_PURPOSE, include_bytes!("../../corpus/chain/extensions.der")]);
-        chains.iter().map(|chain| shown(chain)).chain([extensions]).collect()
+        let extensions = encode_chain(&[ANY_PURPOSE, include_bytes!("../../corpus/chain/extensions.der")]);
+        chains.iter().map(|chain| encode_chain(chain)).chain([extensions]).collect()
     },
-    run: judge,
+    run: verify_chain,
     ..EMPTY
 };
 
 /// Encodes a chain as in TLS 1.2, with a three-byte length before each certificate.
-fn shown(chain: &[&[u8]]) -> Vec<u8> {
-    let one = |der: &&[u8]| {
+fn encode_chain(chain: &[&[u8]]) -> Vec<u8> {
+    let encode = |der: &&[u8]| {
         let length = u32::try_from(der.len()).expect("certificate length should fit in u32").to_be_bytes();
         [&length[1..], *der].concat()
     };
-    chain.iter().flat_map(one).collect()
+    chain.iter().flat_map(encode).collect()
 }
 
 /// Splits off the next certificate. A length beyond the end of the input is clamped.
-fn next<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let ([a, b, c], behind) = rest.split_first_chunk()?;
+fn next_certificate<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let ([a, b, c], tail) = rest.split_first_chunk()?;
     let length = u32::from_be_bytes([0, *a, *b, *c]) as usize;
-    let (der, behind) = behind.split_at(length.min(behind.len()));
-    *rest = behind;
+    let (der, tail) = tail.split_at(length.min(tail.len()));
+    *rest = tail;
     Some(der)
 }
 
-fn judge(mut input: &[u8]) -> bool {
+fn verify_chain(mut input: &[u8]) -> bool {
     static VERIFIER: LazyLock<ChainVerifier> = LazyLock::new(|| ChainVerifier::new(ROOT).expect("the corpus root CA should be valid"));
-    let Some(leaf) = next(&mut input) else { return false };
-    let others: Vec<_> = std::iter::from_fn(|| next(&mut input)).collect();
-    let is_let_in = VERIFIER.accepts(leaf, &others, NOW_S).contains(&true);
-    let known = [ROOT, BETWEEN, ANY_PURPOSE, AUTHORITY, VERSION_1];
-    let is_known = || known.iter().any(|der| leaf.windows(signed(der).len()).any(|part| part == signed(der)));
-    assert!(!is_let_in || is_known(), "accepted a certificate that the CA did not sign");
-    is_let_in
+    let Some(leaf) = next_certificate(&mut input) else { return false };
+    let intermediates: Vec<_> = std::iter::from_fn(|| next_certificate(&mut input)).collect();
+    let is_accepted = VERIFIER.accepts(leaf, &intermediates, NOW_S).contains(&true);
+    let known = [ROOT, INTERMEDIATE, ANY_PURPOSE, CA_LEAF, VERSION_1];
+    let is_known = || known.iter().any(|der| leaf.windows(tbs_certificate(der).len()).any(|part| part == tbs_certificate(der)));
+    assert!(!is_accepted || is_known(), "accepted a certificate that the CA did not sign");
+    is_accepted
 }
 
 /// Returns the signed part (`TBSCertificate`) of a corpus certificate. Assumes that it and the outer sequence both have two-byte DER lengths.
-fn signed(der: &[u8]) -> &[u8] {
+fn tbs_certificate(der: &[u8]) -> &[u8] {
     let length = u16::from_be_bytes([der[6], der[7]]);
     &der[4..8 + usize::from(length)]
 }

@@ -1,8 +1,8 @@
 //! Fuzzes the on-disk formats: WAL segments and their file names, `.snap` files, and backend pages.
 
 use super::peers::snapshot;
-use super::world::{DB, disk, entry, read, write};
-use super::{EMPTY, named, texts};
+use super::fixtures::{DB, disk, entry, read, write};
+use super::{EMPTY, checked_ok, texts};
 use crate::{Shape, Target};
 use api::pb::{snappb, walpb};
 use api::raft::{ConfState, Entry, EntryKind, HardState};
@@ -12,7 +12,7 @@ use prost::Message as _;
 use std::path::{Path, PathBuf};
 use wal::{Wal, WalOptions, WalSnapshot};
 
-pub const LOG: Target = Target {
+pub const WAL_SEGMENT: Target = Target {
     name: "log",
     covers: &[
         "wal/lib.rs::decode",
@@ -31,13 +31,13 @@ pub const LOG: Target = Target {
         "wal/writer.rs::open",
         "wal/writer.rs::read_only",
     ],
-    corpus: log_corpus,
-    mend: Some(mend_records),
-    run: log,
+    corpus: wal_corpus,
+    fixup: Some(fix_wal_checksums),
+    run: wal_segment,
     ..EMPTY
 };
 
-pub const LOG_NAMES: Target = Target {
+pub const WAL_NAMES: Target = Target {
     name: "log-names",
     covers: &["wal/segment.rs::parse", "wal/segment.rs::hex16"],
     shape: Shape::Text(&["-", ".wal", ".tmp", "0", "f", "\n", "g", "ffffffffffffffff", "0000000000000001", "é", "."]),
@@ -47,7 +47,7 @@ pub const LOG_NAMES: Target = Target {
             "0000000000000000-0000000000000000.wal\n0.tmp\n0000000000000001-0000000000000009.wal.broken",
         ])
     },
-    run: log_names,
+    run: wal_names,
     ..EMPTY
 };
 
@@ -56,11 +56,11 @@ pub const SNAP: Target = Target {
     covers: &["wal/snap.rs::load"],
     shape: Shape::Proto(0),
     corpus: snap_corpus,
-    mend: Some(mend_snap),
+    fixup: Some(fix_snap_checksum),
     run: snap,
 };
 
-pub const PAGE_STORE: Target = Target {
+pub const BACKEND: Target = Target {
     name: "page-store",
     covers: &[
         "bolt/db.rs::open",
@@ -73,11 +73,11 @@ pub const PAGE_STORE: Target = Target {
         "bolt/view.rs::read_raw",
     ],
     corpus: page_corpus,
-    mend: Some(|input| {
-        mend_meta(input, 0);
-        mend_meta(input, 1024);
+    fixup: Some(|input| {
+        fix_meta_checksum(input, 0);
+        fix_meta_checksum(input, 1024);
     }),
-    run: page_store,
+    run: backend,
     shape: Shape::Bytes,
 };
 
@@ -93,7 +93,7 @@ fn origin() -> WalSnapshot {
 }
 
 /// Returns a WAL segment with entries, hard states and a snapshot record, both without and with trailing preallocated space.
-fn log_corpus() -> Vec<Vec<u8>> {
+fn wal_corpus() -> Vec<Vec<u8>> {
     let disk = disk();
     let options = WalOptions { segment_bytes: 1 << 20, ..WalOptions::default() };
     let mut wal = Wal::create(disk.clone(), Path::new(WAL), Bytes::from_static(b"meta"), options).expect("failed to create the WAL");
@@ -105,37 +105,37 @@ fn log_corpus() -> Vec<Vec<u8>> {
         .expect("failed to append to the WAL");
     wal.sync().expect("failed to sync the WAL");
     drop(wal);
-    let whole = read(&disk, Path::new(SEGMENT));
-    let end = whole.iter().rposition(|b| *b != 0).map_or(0, |at| at + 1);
-    vec![whole[..end.next_multiple_of(8)].to_vec(), whole[..4096].to_vec()]
+    let segment = read(&disk, Path::new(SEGMENT));
+    let end = segment.iter().rposition(|b| *b != 0).map_or(0, |at| at + 1);
+    vec![segment[..end.next_multiple_of(8)].to_vec(), segment[..4096].to_vec()]
 }
 
 /// Opens the input as a WAL segment, appends an entry, and checks that the entry is there after reopening.
-fn log(input: &[u8]) -> bool {
+fn wal_segment(input: &[u8]) -> bool {
     let disk = disk();
     write(&disk, Path::new(SEGMENT), input);
-    drop(named(wal::valid_snapshots(&disk, Path::new(WAL))));
-    let read = named(Wal::read_only(&disk, Path::new(WAL), &origin()));
+    drop(checked_ok(wal::valid_snapshots(&disk, Path::new(WAL))));
+    let read = checked_ok(Wal::read_only(&disk, Path::new(WAL), &origin()));
     let mut seen = 0;
-    drop(named(wal::look(&disk, Path::new(WAL), &mut |_| seen += 1)));
+    drop(checked_ok(wal::inspect(&disk, Path::new(WAL), &mut |_| seen += 1)));
     assert!(seen <= input.len() / 8, "each record should take at least 8 bytes of input");
-    let between = named(wal::read_between(&disk, Path::new(WAL), 3, Some(9)));
+    let between = checked_ok(wal::read_between(&disk, Path::new(WAL), 3, Some(9)));
     assert!(between.is_none_or(|log| log.entries.iter().all(|entry| (3..9).contains(&entry.index))));
-    let opened = named(Wal::open(disk.clone(), Path::new(WAL), &origin(), wal_options()));
+    let opened = checked_ok(Wal::open(disk.clone(), Path::new(WAL), &origin(), wal_options()));
     let Some((mut wal, replay)) = opened else { return false };
     assert_eq!(read.map(|read| read.entries).as_ref(), Some(&replay.entries), "read-only and read-write replay should return the same entries");
     let index = replay.entries.last().map_or(0, |e| e.index) + 1;
     wal.append(&HardState { term: 9, vote: 0, commit: 0 }, &[entry(index, b"new".to_vec())]).expect("failed to append to the WAL");
     wal.sync().expect("failed to sync the WAL");
     drop(wal);
-    let (_, again) = Wal::open(disk, Path::new(WAL), &origin(), wal_options()).expect("a repaired WAL should reopen");
-    assert_eq!(again.entries.last().map(|e| e.index), Some(index));
-    assert_eq!(again.entries.len(), replay.entries.len() + 1);
+    let (_, reopened) = Wal::open(disk, Path::new(WAL), &origin(), wal_options()).expect("a repaired WAL should reopen");
+    assert_eq!(reopened.entries.last().map(|e| e.index), Some(index));
+    assert_eq!(reopened.entries.len(), replay.entries.len() + 1);
     true
 }
 
 /// Returns a member's WAL segment, whose first entry adds that member to the cluster.
-pub fn member_log() -> Vec<Vec<u8>> {
+pub fn member_wal() -> Vec<Vec<u8>> {
     let disk = disk();
     let options = WalOptions { segment_bytes: 1 << 16, ..WalOptions::default() };
     let metadata = api::pb::etcdserverpb::Metadata { node_id: Some(1), cluster_id: Some(1) }.encode_to_vec();
@@ -152,7 +152,7 @@ pub fn member_log() -> Vec<Vec<u8>> {
 }
 
 /// Recomputes the CRC of each WAL record, up to the first one that cannot be decoded.
-pub fn mend_records(input: &mut Vec<u8>) {
+pub fn fix_wal_checksums(input: &mut Vec<u8>) {
     let (mut out, mut at, mut crc) = (Vec::new(), 0, 0);
     while let Some((record, next)) = record_at(input, at) {
         let data = record.data.clone().unwrap_or_default();
@@ -181,19 +181,19 @@ fn record_at(input: &[u8], at: usize) -> Option<(walpb::Record, usize)> {
 }
 
 /// Creates a valid WAL segment under each file name in the input, one name per line, and opens the directory.
-fn log_names(input: &[u8]) -> bool {
+fn wal_names(input: &[u8]) -> bool {
     let disk = disk();
-    let whole = log_corpus().swap_remove(0);
+    let segment = wal_corpus().swap_remove(0);
     for name in String::from_utf8_lossy(input).lines() {
         if name.is_empty() || name.contains('/') || name.starts_with('.') {
             return false;
         }
-        write(&disk, &PathBuf::from(WAL).join(name), &whole);
+        write(&disk, &PathBuf::from(WAL).join(name), &segment);
     }
     disk.create_dir_all(Path::new(WAL), 0o700).expect("failed to create the WAL directory");
-    let exists = named(wal::exists(&disk, Path::new(WAL)));
-    let snapshots = named(wal::valid_snapshots(&disk, Path::new(WAL)));
-    let opened = named(Wal::open(disk, Path::new(WAL), &origin(), wal_options()));
+    let exists = checked_ok(wal::exists(&disk, Path::new(WAL)));
+    let snapshots = checked_ok(wal::valid_snapshots(&disk, Path::new(WAL)));
+    let opened = checked_ok(Wal::open(disk, Path::new(WAL), &origin(), wal_options()));
     assert!(opened.is_none() || exists == Some(true), "a WAL that opens should be reported as existing");
     exists == Some(true) || snapshots.is_some()
 }
@@ -214,13 +214,13 @@ fn snap(input: &[u8]) -> bool {
     let name = "0000000000000002-0000000000000009.snap";
     write(&disk, &PathBuf::from(SNAP_DIR).join(name), input);
     let snapshotter = wal::snap::Snapshotter::new(disk, Path::new(SNAP_DIR));
-    let loaded = named(snapshotter.load(name));
+    let loaded = checked_ok(snapshotter.load(name));
     let recorded = [WalSnapshot { index: 9, term: 2, conf_state: None }];
     drop(snapshotter.newest_available(&recorded));
     loaded.is_some()
 }
 
-fn mend_snap(input: &mut Vec<u8>) {
+fn fix_snap_checksum(input: &mut Vec<u8>) {
     if let Ok(mut wrapped) = snappb::Snapshot::decode(&input[..]) {
         wrapped.crc = Some(crc32c::crc32c(wrapped.data.as_deref().unwrap_or_default()));
         *input = wrapped.encode_to_vec();
@@ -255,11 +255,11 @@ fn page_corpus() -> Vec<Vec<u8>> {
 }
 
 /// Opens, checks, scans and modifies the input as a database file. A file that passes the check must be writable and remain valid.
-fn page_store(input: &[u8]) -> bool {
+fn backend(input: &[u8]) -> bool {
     let disk = disk();
     write(&disk, Path::new(DB), input);
-    let Some(db) = named(bolt::Db::open(disk.clone(), Path::new(DB), page_options())) else { return false };
-    let sound = named(db.check()).is_some();
+    let Some(db) = checked_ok(bolt::Db::open(disk.clone(), Path::new(DB), page_options())) else { return false };
+    let is_valid = checked_ok(db.check()).is_some();
     let view = db.view();
     for bucket in view.buckets().unwrap_or_default() {
         drop(view.last(&bucket));
@@ -271,14 +271,14 @@ fn page_store(input: &[u8]) -> bool {
         }
     }
     drop(view);
-    let written = named(rewrite(&db)).is_some();
-    assert!(written || !sound, "a file that passes the consistency check should be writable");
-    if sound {
+    let written = checked_ok(rewrite(&db)).is_some();
+    assert!(written || !is_valid, "a file that passes the consistency check should be writable");
+    if is_valid {
         db.check().expect("a valid database should remain valid after a write");
         drop(db);
         bolt::Db::open(disk, Path::new(DB), page_options()).expect("a valid database should reopen after a write");
     }
-    sound
+    is_valid
 }
 
 fn rewrite(db: &bolt::Db) -> Result<(), bolt::Error> {
@@ -295,13 +295,13 @@ fn rewrite(db: &bolt::Db) -> Result<(), bolt::Error> {
 }
 
 /// Recomputes the checksums of both meta pages in a database file with 4096-byte pages.
-pub fn mend_metas(input: &mut [u8]) {
-    mend_meta(input, 0);
-    mend_meta(input, 4096);
+pub fn fix_meta_checksums(input: &mut [u8]) {
+    fix_meta_checksum(input, 0);
+    fix_meta_checksum(input, 4096);
 }
 
 /// Recomputes the checksum of the meta page at byte offset `page`. bbolt uses FNV-1a over the first 56 bytes of the meta struct.
-fn mend_meta(file: &mut [u8], page: usize) {
+fn fix_meta_checksum(file: &mut [u8], page: usize) {
     let Some(meta) = file.get_mut(page + 16..page + 80) else { return };
     let sum =
         meta[..56].iter().fold(0xcbf2_9ce4_8422_2325_u64, |h, b| (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3));

@@ -1,10 +1,10 @@
 //! Fuzzes a complete member with client requests, raft messages and data directory contents.
 
-use super::apply::{first_put, populated, requests};
+use super::apply::{sample_put, populated_db, requests};
 use super::peers::{append, snapshot};
 use super::ports::{decode, methods};
-use super::world::{boot, disk, read, write};
-use super::{EMPTY, named};
+use super::fixtures::{boot, disk, read, write};
+use super::{EMPTY, checked_ok};
 use crate::{Shape, Target};
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
@@ -12,39 +12,39 @@ use bytes::Bytes;
 use disk::SharedDisk;
 use prost::Message as _;
 use rpc::decoders::Decoded;
-use server::{LogWriter, Member, Output, Request};
+use server::{WalWriter, Member, Output, Request};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use store::watch::{Effect, Hub, Input, StreamId};
 
-type Alive = (Member<u32>, LogWriter);
+type RunningMember = (Member<u32>, WalWriter);
 
 /// Ticks and steps the member, and runs the reads and flushes that it requests. Returns the number of completed calls.
-fn work((member, log): &mut Alive, now_ms: u64) -> Result<usize, String> {
+fn drive((member, log): &mut RunningMember, now_ms: u64) -> Result<usize, String> {
     member.tick(now_ms);
-    member.turn_with(log).map_err(|e| e.to_string())?;
+    member.step_with(log).map_err(|e| e.to_string())?;
     let mut outputs = Vec::new();
     member.take_outputs(&mut outputs);
-    let mut answered = 0;
+    let mut completed = 0;
     for output in outputs {
         match output {
             Output::Reply { result, .. } => {
-                answered += 1;
-                drop(named(result));
+                completed += 1;
+                drop(checked_ok(result));
             }
             Output::Read { request, .. } => {
-                answered += 1;
-                drop(named(server::read::run(member.applied(), request, &|_| true)));
+                completed += 1;
+                drop(checked_ok(server::read::run(member.applied(), request, &|_| true)));
             }
-            Output::Checkpoint(job) => {
+            Output::Flush(job) => {
                 let done = job.run(&|_| ()).map_err(|e| e.to_string())?;
-                member.checkpointed(now_ms, done).map_err(|e| e.to_string())?;
+                member.on_flush_done(now_ms, done).map_err(|e| e.to_string())?;
             }
             _ => {}
         }
     }
     drop(member.take_messages());
-    Ok(answered)
+    Ok(completed)
 }
 
 // ---- clients ---------------------------------------------------------------------------------------------------
@@ -129,20 +129,20 @@ fn transaction(range: pb::RangeRequest, put: pb::PutRequest) -> pb::TxnRequest {
 }
 
 /// Boots a single member, waits until it is the leader, and creates a key and a lease.
-fn leading() -> Alive {
+fn boot_leader() -> RunningMember {
     let disk = disk();
-    let mut alive = boot(&disk, 1, false).expect("failed to boot a new member");
+    let mut node = boot(&disk, 1, false).expect("failed to boot a new member");
     let put = pb::PutRequest { key: bytes("k"), value: bytes("v"), ..Default::default() };
     let mut now_ms = 0;
-    while alive.0.leader() == 0 {
+    while node.0.leader() == 0 {
         now_ms += 100;
-        work(&mut alive, now_ms).expect("failed to step the member");
+        drive(&mut node, now_ms).expect("failed to step the member");
         assert!(now_ms < 60_000, "a single member should elect itself");
     }
-    alive.0.call(now_ms, 1, Request::Put(put));
-    alive.0.call(now_ms, 2, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 5 }));
-    work(&mut alive, now_ms).expect("failed to step the member");
-    alive
+    node.0.call(now_ms, 1, Request::Put(put));
+    node.0.call(now_ms, 2, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 5 }));
+    drive(&mut node, now_ms).expect("failed to step the member");
+    node
 }
 
 /// Sends the input request twice to a leader, followed by a put to see that it still works.
@@ -154,21 +154,21 @@ fn calls(input: &[u8]) -> bool {
         Some(Decoded::Served | Decoded::Stream) => return true,
         Some(Decoded::Request(request)) => request,
     };
-    let mut alive = leading();
+    let mut node = boot_leader();
     let mut now_ms = 10_000;
-    for ticket in 10..12 {
-        alive.0.call(now_ms, ticket, (*request).clone());
-        if named(work(&mut alive, now_ms)).is_none() {
+    for responder in 10..12 {
+        node.0.call(now_ms, responder, (*request).clone());
+        if checked_ok(drive(&mut node, now_ms)).is_none() {
             return false;
         }
         now_ms += 1000;
-        if named(work(&mut alive, now_ms)).is_none() {
+        if checked_ok(drive(&mut node, now_ms)).is_none() {
             return false;
         }
     }
     let put = pb::PutRequest { key: bytes("after"), ..Default::default() };
-    alive.0.call(now_ms, 20, Request::Put(put));
-    work(&mut alive, now_ms).is_ok()
+    node.0.call(now_ms, 20, Request::Put(put));
+    drive(&mut node, now_ms).is_ok()
 }
 
 // ---- watches ---------------------------------------------------------------------------------------------------
@@ -215,7 +215,7 @@ fn watch_corpus() -> Vec<Vec<u8>> {
 /// Feeds the input requests to a watch hub, applying a put after each one and running the history reads that the hub requests.
 fn watches(input: &[u8]) -> bool {
     let Ok(stream) = Stream::decode(input) else { return false };
-    let mut store = super::world::store();
+    let mut store = super::fixtures::store();
     let mut hub = Hub::new(store::watch::Config {
         member_id: 1,
         cluster_id: 7,
@@ -229,16 +229,16 @@ fn watches(input: &[u8]) -> bool {
     hub.handle(Input::Open { stream: StreamId(1), now_ms: 0, jitter_ms: 0 }, &mut effects);
     for (index, request) in (1..).zip(stream.requests) {
         hub.handle(Input::Request { stream: StreamId(1), request, permitted: Ok(()) }, &mut effects);
-        store.apply(&super::world::entry(index, first_put())).expect("failed to apply a put");
+        store.apply(&super::fixtures::entry(index, sample_put())).expect("failed to apply a put");
         let (applied, changes) = store.publish();
         hub.handle(Input::Published { revision: applied.revision(), term: 1, changes }, &mut effects);
         hub.handle(Input::Tick { now_ms: index * 500 }, &mut effects);
-        settle(&mut hub, &applied, &mut effects);
+        drain_effects(&mut hub, &applied, &mut effects);
     }
     true
 }
 
-fn settle(hub: &mut Hub, applied: &store::Applied, effects: &mut Vec<Effect>) {
+fn drain_effects(hub: &mut Hub, applied: &store::Applied, effects: &mut Vec<Effect>) {
     // Each history read triggers at most one more, so a correct hub needs far fewer rounds than this.
     for _ in 0..10_000 {
         let batch = std::mem::take(effects);
@@ -275,17 +275,17 @@ pub const STEPS: Target = Target {
 
 /// A sequence of encoded raft messages from peers.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Talk {
+struct MessageSequence {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     messages: Vec<Bytes>,
 }
 
-fn talk(messages: &[Message]) -> Vec<u8> {
-    Talk { messages: messages.iter().map(|message| message.encode().into()).collect() }.encode_to_vec()
+fn encode_sequence(messages: &[Message]) -> Vec<u8> {
+    MessageSequence { messages: messages.iter().map(|message| message.encode().into()).collect() }.encode_to_vec()
 }
 
 fn put_at(index: u64) -> Entry {
-    Entry { term: 3, ..super::world::entry(index, first_put()) }
+    Entry { term: 3, ..super::fixtures::entry(index, sample_put()) }
 }
 
 /// Returns message sequences in which the member follows a leader, votes, becomes the leader, and receives a database snapshot.
@@ -294,43 +294,43 @@ fn step_corpus() -> Vec<Vec<u8>> {
     let from = |kind, from, term| Message { kind, to: 1, from, term, ..Message::default() };
     let first = Message { log_term: 1, commit: 3, ..append(3, vec![put_at(4), put_at(5)]) };
     let vote = Message { index: 9, log_term: 2, ..from(T::MsgVote, 3, 4) };
-    let elected = [2, 3].map(|peer| from(T::MsgVoteResp, peer, 2));
-    let answered = Message { index: 4, ..from(T::MsgAppResp, 2, 2) };
+    let votes = [2, 3].map(|peer| from(T::MsgVoteResp, peer, 2));
+    let append_response = Message { index: 4, ..from(T::MsgAppResp, 2, 2) };
     let mut database = snapshot();
     database.metadata.index = requests().len() as u64 + 1;
-    let image = Message { snapshot: Some(database), ..from(T::MsgSnap, 2, 3) };
+    let snapshot_message = Message { snapshot: Some(database), ..from(T::MsgSnap, 2, 3) };
     let change = ConfChange { id: 7, kind: ConfChangeKind::AddLearnerNode, node_id: 9, context: bytes("{}") };
     let change = Entry { kind: EntryKind::ConfChange, data: change.encode().into(), ..Entry::default() };
-    let proposed = Message { entries: vec![put_at(0), change], ..from(T::MsgProp, 2, 0) };
+    let proposal = Message { entries: vec![put_at(0), change], ..from(T::MsgProp, 2, 0) };
     vec![
-        talk(&[first, Message { commit: 4, ..from(T::MsgHeartbeat, 2, 3) }]),
-        talk(&[from(T::MsgPreVote, 2, 2), vote, from(T::MsgTimeoutNow, 2, 4)]),
-        talk(&[from(T::MsgTimeoutNow, 2, 1), elected[0].clone(), elected[1].clone(), proposed, answered]),
-        talk(&[image, from(T::MsgHeartbeat, 2, 3)]),
-        talk(&[from(T::MsgProp, 2, 0), from(T::MsgReadIndex, 2, 0), from(T::MsgTransferLeader, 2, 0)]),
+        encode_sequence(&[first, Message { commit: 4, ..from(T::MsgHeartbeat, 2, 3) }]),
+        encode_sequence(&[from(T::MsgPreVote, 2, 2), vote, from(T::MsgTimeoutNow, 2, 4)]),
+        encode_sequence(&[from(T::MsgTimeoutNow, 2, 1), votes[0].clone(), votes[1].clone(), proposal, append_response]),
+        encode_sequence(&[snapshot_message, from(T::MsgHeartbeat, 2, 3)]),
+        encode_sequence(&[from(T::MsgProp, 2, 0), from(T::MsgReadIndex, 2, 0), from(T::MsgTransferLeader, 2, 0)]),
     ]
 }
 
 /// Delivers the input's raft messages to a member, advancing the clock between them.
 fn steps(input: &[u8]) -> bool {
-    let Ok(talk) = Talk::decode(input) else { return false };
+    let Ok(sequence) = MessageSequence::decode(input) else { return false };
     let disk = disk();
-    let mut alive = boot(&disk, 3, false).expect("failed to boot a new member");
+    let mut node = boot(&disk, 3, false).expect("failed to boot a new member");
     // Write the database snapshot first, as the transport does before it delivers `MsgSnap`.
-    let image = Path::new("/data/member/snap").join(server::member::image_name(requests().len() as u64 + 1));
-    write(&disk, &image, populated());
+    let db_snapshot_path = Path::new("/data/member/snap").join(server::member::db_snapshot_name(requests().len() as u64 + 1));
+    write(&disk, &db_snapshot_path, populated_db());
     let mut now_ms = 100;
-    let mut understood = false;
-    for message in talk.messages {
+    let mut accepted = false;
+    for message in sequence.messages {
         let Ok(message) = Message::decode(message) else { continue };
-        understood = true;
-        alive.0.receive(message);
-        if named(work(&mut alive, now_ms)).is_none() {
+        accepted = true;
+        node.0.receive(message);
+        if checked_ok(drive(&mut node, now_ms)).is_none() {
             return false;
         }
         now_ms += 300;
     }
-    understood
+    accepted
 }
 
 // ---- data directories ------------------------------------------------------------------------------------------
@@ -338,9 +338,9 @@ fn steps(input: &[u8]) -> bool {
 pub const BOOT: Target = Target {
     name: "boot",
     covers: &["server/member/boot.rs::identity", "server/member/boot.rs::check_torn", "server/member/roll.rs::take"],
-    corpus: || vec![directory().log.clone()],
-    mend: Some(super::files::mend_records),
-    run: booted,
+    corpus: || vec![directory().wal.clone()],
+    fixup: Some(super::files::fix_wal_checksums),
+    run: boot_from_wal,
     ..EMPTY
 };
 
@@ -352,38 +352,38 @@ struct Directory {
     database: Vec<u8>,
     snaps: Vec<(PathBuf, Vec<u8>)>,
     /// The WAL segment, without its trailing preallocated space.
-    log: Vec<u8>,
+    wal: Vec<u8>,
 }
 
 fn directory() -> &'static Directory {
     static FILES: LazyLock<Directory> = LazyLock::new(|| {
         let disk = disk();
-        let mut alive = boot(&disk, 3, false).expect("failed to boot a new member");
-        let lead = append(3, vec![put_at(4), put_at(5)]);
-        let lead = Message { log_term: 1, commit: 5, ..lead };
+        let mut node = boot(&disk, 3, false).expect("failed to boot a new member");
+        let leader_append = append(3, vec![put_at(4), put_at(5)]);
+        let leader_append = Message { log_term: 1, commit: 5, ..leader_append };
         for now_ms in [100, 200] {
-            alive.0.receive(lead.clone());
-            work(&mut alive, now_ms).expect("failed to step the member");
+            node.0.receive(leader_append.clone());
+            drive(&mut node, now_ms).expect("failed to step the member");
         }
-        let (member, log) = alive;
+        let (member, log) = node;
         member.stop(log, &mut Vec::new()).expect("failed to stop the member");
         let mut log = read(&disk, Path::new(SEGMENT));
         log.truncate(log.iter().rposition(|b| *b != 0).map_or(0, |at| at + 1).next_multiple_of(8));
-        Directory { database: read(&disk, Path::new(DATABASE)), snaps: snaps(&disk), log }
+        Directory { database: read(&disk, Path::new(DATABASE)), snaps: snaps(&disk), wal: log }
     });
     &FILES
 }
 
 fn snaps(disk: &SharedDisk) -> Vec<(PathBuf, Vec<u8>)> {
-    let folder = Path::new("/data/member/snap");
-    let names = disk.read_dir(folder).expect("failed to list the snap directory");
+    let dir = Path::new("/data/member/snap");
+    let names = disk.read_dir(dir).expect("failed to list the snap directory");
     let names = names.into_iter().filter(|name| name.ends_with(".snap"));
-    names.map(|name| folder.join(name)).map(|path| (path.clone(), read(disk, &path))).collect()
+    names.map(|name| dir.join(name)).map(|path| (path.clone(), read(disk, &path))).collect()
 }
 
 /// Boots a member from the input WAL: with a database, with a database and `--force-new-cluster`, and without a database. A member that runs and stops cleanly must be able to boot again.
-fn booted(input: &[u8]) -> bool {
-    let mut understood = false;
+fn boot_from_wal(input: &[u8]) -> bool {
+    let mut accepted = false;
     for (database, force) in [(true, false), (true, true), (false, false)] {
         let Directory { database: db, snaps, .. } = directory();
         let disk = disk();
@@ -392,14 +392,14 @@ fn booted(input: &[u8]) -> bool {
             write(&disk, Path::new(DATABASE), db);
             snaps.iter().for_each(|(path, bytes)| write(&disk, path, bytes));
         }
-        let Some(mut alive) = named(boot(&disk, 3, force)) else { continue };
-        let worked = (1..20).try_for_each(|n| work(&mut alive, n * 200).map(drop));
-        let (member, log) = alive;
-        if named(worked).is_none() || named(member.stop(log, &mut Vec::new())).is_none() {
+        let Some(mut node) = checked_ok(boot(&disk, 3, force)) else { continue };
+        let result = (1..20).try_for_each(|n| drive(&mut node, n * 200).map(drop));
+        let (member, log) = node;
+        if checked_ok(result).is_none() || checked_ok(member.stop(log, &mut Vec::new())).is_none() {
             continue;
         }
-        understood = true;
+        accepted = true;
         boot(&disk, 3, false).map(drop).expect("a member that stopped cleanly should boot again");
     }
-    understood
+    accepted
 }

@@ -1,6 +1,6 @@
 //! The fuzz targets, grouped by kind of input. They use a simulated disk, simulated time and in-memory connections.
 
-mod answers;
+mod bench_responses;
 mod apply;
 mod chains;
 mod files;
@@ -10,7 +10,7 @@ mod ports;
 mod settings;
 mod text;
 mod tools;
-mod world;
+mod fixtures;
 
 use crate::{Shape, Target};
 
@@ -25,35 +25,35 @@ pub static TARGETS: &[Target] = &[
     settings::CONFIG_FILE,
     settings::VALUES,
     settings::URLS,
-    settings::SIGNED_TOKENS,
-    settings::DNS_ANSWERS,
+    settings::JWT,
+    settings::DNS_RESPONSES,
     settings::RESOLV_CONF,
     settings::PROXIES,
     settings::DISCOVERY,
     settings::CERTIFICATES,
     chains::CHAINS,
     tools::TXN_LINES,
-    tools::CTL_WORDS,
+    tools::CTL_ARGS,
     tools::SNAPSHOT_FILE,
     tools::STORED_RECORD,
     tools::DATABASE_PAGES,
-    tools::SHOWN_RECORDS,
+    tools::DUMPED_RECORDS,
     tools::MEMBER_DIRECTORY,
     tools::TOOL_FLAGS,
     tools::METRICS,
-    answers::FRAMES,
-    answers::FIELDS,
+    bench_responses::FRAMES,
+    bench_responses::FIELDS,
     peers::RAFT_TYPES,
     peers::MESSAGE_STREAM,
     peers::APPEND_STREAM,
     peers::SNAPSHOT_HEAD,
     peers::ENDPOINT_BODIES,
     peers::REQUESTS,
-    peers::ANSWERS,
-    files::LOG,
-    files::LOG_NAMES,
+    peers::RESPONSES,
+    files::WAL_SEGMENT,
+    files::WAL_NAMES,
     files::SNAP,
-    files::PAGE_STORE,
+    files::BACKEND,
     apply::ENTRIES,
     apply::CONF_CHANGES,
     apply::V2_ENTRIES,
@@ -72,7 +72,7 @@ pub static TARGETS: &[Target] = &[
 
 /// Default field values for target definitions, used with struct update syntax.
 const EMPTY: Target =
-    Target { name: "", covers: &[], shape: Shape::Bytes, corpus: Vec::new, mend: None, run: |_| true };
+    Target { name: "", covers: &[], shape: Shape::Bytes, corpus: Vec::new, fixup: None, run: |_| true };
 
 /// Converts strings into corpus inputs.
 fn texts(texts: &[&str]) -> Vec<Vec<u8>> {
@@ -80,7 +80,7 @@ fn texts(texts: &[&str]) -> Vec<Vec<u8>> {
 }
 
 /// Like `Result::ok`, but asserts that an error has a non-empty message.
-fn named<T, E: std::fmt::Display>(outcome: Result<T, E>) -> Option<T> {
+fn checked_ok<T, E: std::fmt::Display>(outcome: Result<T, E>) -> Option<T> {
     match outcome {
         Ok(value) => Some(value),
         Err(e) => {

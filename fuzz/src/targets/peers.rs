@@ -1,6 +1,6 @@
 //! Fuzzes the peer protocol: raft message streams, snapshot transfers, and peer HTTP requests and responses.
 
-use super::world::entry;
+use super::fixtures::entry;
 use super::{EMPTY, texts};
 use crate::{Shape, Target};
 use api::raft::{
@@ -11,7 +11,7 @@ use raft::confchange::ConfChangeV2;
 use rpc::decoders::peer;
 use rpc::peer::codec;
 
-pub use super::ports::{ANSWERS, REQUESTS};
+pub use super::ports::{RESPONSES, REQUESTS};
 
 pub const RAFT_TYPES: Target = Target {
     name: "raft-types",
@@ -26,7 +26,7 @@ pub const MESSAGE_STREAM: Target = Target {
     name: "peer-messages",
     covers: &["rpc/peer/codec.rs::next", "rpc/peer/codec.rs::message"],
     corpus: peer_message_corpus,
-    mend: Some(|input| mend_lengths(input)),
+    fixup: Some(|input| fix_lengths(input)),
     run: peer_messages,
     ..EMPTY
 };
@@ -43,7 +43,7 @@ pub const SNAPSHOT_HEAD: Target = Target {
     name: "peer-snapshots",
     covers: &["rpc/peer/codec.rs::into_rest"],
     corpus: peer_snapshot_corpus,
-    mend: Some(|input| mend_lengths(input)),
+    fixup: Some(|input| fix_lengths(input)),
     run: peer_snapshots,
     ..EMPTY
 };
@@ -94,13 +94,13 @@ fn endpoint_bodies(input: &[u8]) -> bool {
 }
 
 /// Clamps the big-endian length prefix of the last message to the end of the input. Skips the first byte, which selects the chunk size.
-fn mend_lengths(input: &mut [u8]) {
+fn fix_lengths(input: &mut [u8]) {
     let mut at = 1;
     while let Some(Ok(length)) = input.get(at..at + 8).map(<[u8; 8]>::try_from) {
-        let left = (input.len() - at - 8) as u64;
+        let remaining = (input.len() - at - 8) as u64;
         let length = u64::from_be_bytes(length);
-        if length > left {
-            input[at..at + 8].copy_from_slice(&left.to_be_bytes());
+        if length > remaining {
+            input[at..at + 8].copy_from_slice(&remaining.to_be_bytes());
             return;
         }
         at += 8 + usize::try_from(length).unwrap_or(usize::MAX);
@@ -157,8 +157,8 @@ fn raft_types(input: &[u8]) -> bool {
     if let Some(c) = &change {
         assert_eq!(ConfChange::decode(c.encode().into()).as_ref().ok(), Some(c));
     }
-    let second = ConfChangeV2::decode(bytes).is_ok();
-    entry.is_some() || state.is_some() || snapshot.is_some() || message.is_some() || change.is_some() || second
+    let is_v2 = ConfChangeV2::decode(bytes).is_ok();
+    entry.is_some() || state.is_some() || snapshot.is_some() || message.is_some() || change.is_some() || is_v2
 }
 
 /// Splits the rest of the input into chunks whose size is given by its first byte.
@@ -176,13 +176,13 @@ pub fn append(index: u64, entries: Vec<Entry>) -> Message {
     Message { kind, to: 1, from: 2, term: 3, log_term: 3, index, entries, commit: index, ..Message::default() }
 }
 
-pub fn of_term(index: u64, len: usize) -> Entry {
+pub fn sized_entry(index: u64, len: usize) -> Entry {
     Entry { term: 3, ..entry(index, vec![b'e'; len]) }
 }
 
 fn peer_message_corpus() -> Vec<Vec<u8>> {
     let mut buffer = BytesMut::new();
-    codec::put_message(&mut buffer, &append(7, vec![of_term(8, 3)]));
+    codec::put_message(&mut buffer, &append(7, vec![sized_entry(8, 3)]));
     codec::put_message_heartbeat(&mut buffer);
     let context = Bytes::from_static(b"CampaignTransfer");
     codec::put_message(&mut buffer, &Message { kind: MessageType::MsgVote, context, ..append(9, vec![]) });
@@ -192,25 +192,25 @@ fn peer_message_corpus() -> Vec<Vec<u8>> {
 /// Decodes the input as a peer message stream, and checks that accepted messages survive a round trip.
 fn peer_messages(input: &[u8]) -> bool {
     let mut decoder = codec::MessageDecoder::stream();
-    let mut understood = false;
+    let mut accepted = false;
     for chunk in chunks(input) {
         decoder.push(chunk);
         loop {
             match decoder.next() {
                 Ok(Some(codec::Frame::Message(message))) => {
-                    understood = true;
-                    again(&message);
+                    accepted = true;
+                    assert_round_trip(&message);
                 }
                 Ok(Some(codec::Frame::LinkHeartbeat)) => {}
                 Ok(None) => break,
-                Err(_) => return understood,
+                Err(_) => return accepted,
             }
         }
     }
-    understood
+    accepted
 }
 
-fn again(message: &Message) {
+fn assert_round_trip(message: &Message) {
     let mut buffer = BytesMut::new();
     codec::put_message(&mut buffer, message);
     let mut decoder = codec::MessageDecoder::stream();
@@ -222,16 +222,16 @@ fn again(message: &Message) {
 fn peer_append_corpus() -> Vec<Vec<u8>> {
     let mut buffer = BytesMut::new();
     let mut encoder = codec::AppEncoder::default();
-    encoder.put(&mut buffer, &append(7, vec![of_term(8, 3)]));
+    encoder.put(&mut buffer, &append(7, vec![sized_entry(8, 3)]));
     codec::AppEncoder::put_heartbeat(&mut buffer);
-    encoder.put(&mut buffer, &append(8, vec![of_term(9, 0), of_term(10, 40)]));
+    encoder.put(&mut buffer, &append(8, vec![sized_entry(9, 0), sized_entry(10, 40)]));
     encoder.put(&mut buffer, &append(10, vec![]));
     vec![chunked(1, &buffer), chunked(200, &buffer)]
 }
 
 /// Decodes the input as a msgapp stream, and checks that its entries survive a round trip through a new encoder and decoder.
 fn peer_appends(input: &[u8]) -> bool {
-    let mut understood = false;
+    let mut accepted = false;
     let mut decoder = codec::AppDecoder::new(1, 2);
     let mut encoder = codec::AppEncoder::default();
     let mut mirror = codec::AppDecoder::new(1, 2);
@@ -240,7 +240,7 @@ fn peer_appends(input: &[u8]) -> bool {
         loop {
             match decoder.next() {
                 Ok(Some(codec::Frame::Message(message))) => {
-                    understood = true;
+                    accepted = true;
                     let mut buffer = BytesMut::new();
                     encoder.put(&mut buffer, &message);
                     mirror.push(buffer.freeze());
@@ -250,11 +250,11 @@ fn peer_appends(input: &[u8]) -> bool {
                 }
                 Ok(Some(codec::Frame::LinkHeartbeat)) => {}
                 Ok(None) => break,
-                Err(_) => return understood,
+                Err(_) => return accepted,
             }
         }
     }
-    understood
+    accepted
 }
 
 fn peer_snapshot_corpus() -> Vec<Vec<u8>> {

@@ -1,6 +1,6 @@
 //! Fuzzes entire in-memory connections: HTTP/2 and HTTP/1 on the client port, HTTP/1 on the peer port, and peers' responses to this member's requests.
 
-use super::{EMPTY, named};
+use super::{EMPTY, checked_ok};
 use crate::{Shape, Target};
 use api::pb::etcdserverpb as pb;
 use api::raft::Message;
@@ -9,11 +9,11 @@ use futures_util::future::BoxFuture;
 use http::HeaderValue;
 use prost::Message as _;
 use rpc::peer::{
-    Asker, Awaited, BoxedIo, Config, Connecting, Connector, HashKv, Identity, ImageSink, LeaseInfo, LeaseRefusal,
-    Local, MemberInfo, Timeouts, Transport, Url, codec,
+    PeerClient, ReplyReceiver, BoxedIo, Config, Connecting, Connector, HashKv, Identity, DbSnapshotSink, LeaseInfo, ForwardedLeaseError,
+    LocalMember, MemberInfo, Timeouts, Transport, Url, codec,
 };
-use rpc::{Answer, Caller, Limits, Member, Pieces, WatchStream, decoders};
-use server::{Request, Who};
+use rpc::{ResponseReceiver, Caller, Limits, MemberApi, ChunkStream, WatchStream, decoders};
+use server::{Request, Principal};
 use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::sync::{Arc, LazyLock};
@@ -25,9 +25,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// Buffer size of an in-memory connection, in bytes.
 const PIPE_BYTES: usize = 1 << 20;
 /// Timeout for a whole exchange. The stub members never block, so reaching it indicates a hang.
-const PATIENCE: Duration = Duration::from_secs(30);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the fuzzing client waits after sending its input before it closes its write side.
-const PAUSE: Duration = Duration::from_millis(3);
+const CLOSE_DELAY: Duration = Duration::from_millis(3);
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 fn runtime() -> &'static Runtime {
@@ -37,76 +37,76 @@ fn runtime() -> &'static Runtime {
 }
 
 /// The valid corpus inputs, for which the client always waits for a response before closing.
-type WellAsked = LazyLock<BTreeSet<Vec<u8>>>;
+type ValidInputs = LazyLock<BTreeSet<Vec<u8>>>;
 
 /// Sends `bytes` and returns everything received until the server closes the connection. Closes the write side after `CLOSE_DELAY`, so that the server does not wait for more input.
-async fn said(mut line: DuplexStream, bytes: &[u8], well_asked: &WellAsked) -> Vec<u8> {
-    let mut answer = Vec::new();
+async fn send_and_receive(mut stream: DuplexStream, bytes: &[u8], valid_inputs: &ValidInputs) -> Vec<u8> {
+    let mut response = Vec::new();
     let exchange = async {
         // Ignore write errors, because the server may close the connection early.
-        let _ = line.write_all(bytes).await;
-        if well_asked.contains(bytes) {
-            let _ = line.read_buf(&mut answer).await;
+        let _ = stream.write_all(bytes).await;
+        if valid_inputs.contains(bytes) {
+            let _ = stream.read_buf(&mut response).await;
         }
-        if tokio::time::timeout(PAUSE, line.read_to_end(&mut answer)).await.is_err() {
-            let _ = line.shutdown().await;
-            let _ = line.read_to_end(&mut answer).await;
+        if tokio::time::timeout(CLOSE_DELAY, stream.read_to_end(&mut response)).await.is_err() {
+            let _ = stream.shutdown().await;
+            let _ = stream.read_to_end(&mut response).await;
         }
     };
-    tokio::time::timeout(PATIENCE, exchange).await.expect("the server should close the connection after the client does");
-    answer
+    tokio::time::timeout(EXCHANGE_TIMEOUT, exchange).await.expect("the server should close the connection after the client does");
+    response
 }
 
 // ---- the client port -------------------------------------------------------------------------------------------
 
 /// A stateless stub member that fails requests immediately.
-struct Nobody {
-    yes: watch::Sender<bool>,
+struct StubMember {
+    always_true: watch::Sender<bool>,
 }
 
-impl Member for Nobody {
-    fn call(&self, _: Caller, _: Request) -> Answer {
-        let (out, answer) = oneshot::channel();
-        drop(out.send(Err(api::Error::Stopped)));
-        answer
+impl MemberApi for StubMember {
+    fn call(&self, _: Caller, _: Request) -> ResponseReceiver {
+        let (sender, response) = oneshot::channel();
+        drop(sender.send(Err(api::Error::Stopped)));
+        response
     }
 
-    fn range_stream(&self, _: Caller, _: pb::RangeRequest, _: rpc::Owner) -> Pieces<pb::RangeStreamResponse> {
+    fn range_stream(&self, _: Caller, _: pb::RangeRequest, _: rpc::Owner) -> ChunkStream<pb::RangeStreamResponse> {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 
-    fn snapshot(&self, _: Caller) -> Pieces<pb::SnapshotResponse> {
+    fn snapshot(&self, _: Caller) -> ChunkStream<pb::SnapshotResponse> {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 
     fn watch(&self, _: Caller) -> WatchStream {
-        let (requests, mut asked) = mpsc::channel(1);
-        let (out, responses) = mpsc::channel(1);
+        let (requests, mut incoming) = mpsc::channel(1);
+        let (sender, responses) = mpsc::channel(1);
         tokio::spawn(async move {
-            while asked.recv().await.is_some() {}
-            drop(out);
+            while incoming.recv().await.is_some() {}
+            drop(sender);
         });
         WatchStream { requests, responses, taken: Arc::default() }
     }
 
-    fn authenticate(&self, _: Caller) -> BoxFuture<'static, Who> {
-        Box::pin(std::future::ready(Who::Stranger))
+    fn authenticate(&self, _: Caller) -> BoxFuture<'static, Principal> {
+        Box::pin(std::future::ready(Principal::Anonymous))
     }
 
-    fn write_revoked(&self, _: Who, _: Bytes) -> BoxFuture<'static, api::Error> {
+    fn write_revoked(&self, _: Principal, _: Bytes) -> BoxFuture<'static, api::Error> {
         Box::pin(std::future::pending())
     }
 
     fn leader_known(&self) -> watch::Receiver<bool> {
-        self.yes.subscribe()
+        self.always_true.subscribe()
     }
 
-    fn is_coming_up(&self) -> bool {
+    fn is_starting(&self) -> bool {
         false
     }
 
     fn serving(&self) -> watch::Receiver<bool> {
-        self.yes.subscribe()
+        self.always_true.subscribe()
     }
 
     fn is_auth_enabled(&self) -> bool {
@@ -125,12 +125,12 @@ impl Member for Nobody {
         Vec::new()
     }
 
-    fn probe(&self, serializable: bool) -> Answer {
+    fn probe(&self, serializable: bool) -> ResponseReceiver {
         let range = pb::RangeRequest { serializable, ..Default::default() };
         self.call(Caller::default(), Request::Range(range))
     }
 
-    fn figures(&self) -> rpc::metrics::Figures {
+    fn stats(&self) -> rpc::metrics::MemberStats {
         Default::default()
     }
 
@@ -139,33 +139,33 @@ impl Member for Nobody {
     }
 }
 
-fn nobody() -> Arc<Nobody> {
-    Arc::new(Nobody { yes: watch::channel(true).0 })
+fn stub_member() -> Arc<StubMember> {
+    Arc::new(StubMember { always_true: watch::channel(true).0 })
 }
 
 /// Returns the `/service/method` path of every RPC, in method table order.
 pub fn methods() -> &'static [String] {
-    static METHODS: LazyLock<Vec<String>> = LazyLock::new(decoders::methods::<Nobody>);
+    static METHODS: LazyLock<Vec<String>> = LazyLock::new(decoders::methods::<StubMember>);
     &METHODS
 }
 
 /// Decodes `bytes` as a request to `method`. Returns `None` if they are rejected.
 pub fn decode(method: &str, bytes: Bytes) -> Option<decoders::Decoded> {
-    static MEMBER: LazyLock<Arc<Nobody>> = LazyLock::new(nobody);
-    named(decoders::request(&MEMBER, method, bytes))
+    static MEMBER: LazyLock<Arc<StubMember>> = LazyLock::new(stub_member);
+    checked_ok(decoders::request(&MEMBER, method, bytes))
 }
 
 pub const GRPC_MESSAGES: Target = Target {
     name: "grpc-messages",
     covers: &["rpc/messages.rs::split", "rpc/gzip.rs::inflate", "rpc/frames.rs::parse"],
     corpus: || {
-        let message = |packed: u8, bytes: &[u8]| {
+        let message = |compressed: u8, bytes: &[u8]| {
             let length = u32::try_from(bytes.len()).expect("message length should fit in u32").to_be_bytes();
-            [&[packed], &length[..], bytes].concat()
+            [&[compressed], &length[..], bytes].concat()
         };
         let two = [message(0, b"first"), message(0, &[7; 300])].concat();
-        let packed = message(1, &gzip(&[b'x'; 5000]));
-        vec![[&[1][..], &two].concat(), [&[200][..], &two].concat(), [&[90][..], &packed].concat()]
+        let compressed = message(1, &gzip(&[b'x'; 5000]));
+        vec![[&[1][..], &two].concat(), [&[200][..], &two].concat(), [&[90][..], &compressed].concat()]
     },
     run: grpc_messages,
     ..EMPTY
@@ -179,26 +179,26 @@ fn gzip(plain: &[u8]) -> Vec<u8> {
 
 /// Decodes gRPC messages and checks that the result does not depend on the chunk size, which the first input byte selects.
 fn grpc_messages(input: &[u8]) -> bool {
-    let (piece, body) = input.split_first().map_or((1, &[][..]), |(piece, body)| (usize::from(*piece), body));
+    let (chunk_size, body) = input.split_first().map_or((1, &[][..]), |(chunk_size, body)| (usize::from(*chunk_size), body));
     let text = |outcome: Result<Vec<Bytes>, tonic::Status>| outcome.map_err(|status| status.to_string());
-    let mut understood = false;
+    let mut accepted = false;
     for gzip in [false, true] {
-        let cut = text(decoders::messages(body, piece, MESSAGE_BYTES_MAX, gzip));
-        assert_eq!(cut, text(decoders::messages(body, usize::MAX, MESSAGE_BYTES_MAX, gzip)));
-        if let Some(messages) = named(cut) {
+        let chunked = text(decoders::messages(body, chunk_size, MESSAGE_BYTES_MAX, gzip));
+        assert_eq!(chunked, text(decoders::messages(body, usize::MAX, MESSAGE_BYTES_MAX, gzip)));
+        if let Some(messages) = checked_ok(chunked) {
             assert!(messages.iter().all(|message| message.len() <= MESSAGE_BYTES_MAX));
-            understood = true;
+            accepted = true;
         }
     }
-    assert_eq!(decoders::frames(body, piece), decoders::frames(body, usize::MAX));
-    assert_eq!(decoders::filtered_frames(body, piece), decoders::filtered_frames(body, usize::MAX));
+    assert_eq!(decoders::frames(body, chunk_size), decoders::frames(body, usize::MAX));
+    assert_eq!(decoders::filtered_frames(body, chunk_size), decoders::filtered_frames(body, usize::MAX));
     if let Ok(txn) = pb::TxnRequest::decode(body) {
         assert!(decoders::txn_footprint(body) >= size_of_val(&txn.success[..]) + size_of_val(&txn.compare[..]));
     }
-    if let Some(plain) = named(decoders::inflate(body, MESSAGE_BYTES_MAX)) {
+    if let Some(plain) = checked_ok(decoders::inflate(body, MESSAGE_BYTES_MAX)) {
         assert!(plain.len() <= MESSAGE_BYTES_MAX);
     }
-    understood
+    accepted
 }
 
 pub const GRPC_FIELDS: Target = Target {
@@ -223,8 +223,8 @@ pub const GRPC_FIELDS: Target = Target {
     corpus: || super::texts(&["5S", "1500m", "99999999H", "application/grpc+proto", "Application/gRPC;x"]),
     run: |input| {
         let Ok(value) = HeaderValue::from_bytes(input) else { return false };
-        let deadline = named(decoders::deadline(&value)).is_some();
-        named(decoders::content_type(&value)).is_some() || deadline
+        let deadline = checked_ok(decoders::deadline(&value)).is_some();
+        checked_ok(decoders::content_type(&value)).is_some() || deadline
     },
     ..EMPTY
 };
@@ -280,16 +280,16 @@ pub const GATEWAY_JSON: Target = Target {
 /// Checks that accepted JSON requests survive a round trip, and that splitting a stream into JSON values does not depend on the chunk size.
 fn gateway_json(input: &[u8]) -> bool {
     assert_eq!(decoders::json_values(input, 1), decoders::json_values(input, usize::MAX));
-    let mut understood = false;
+    let mut accepted = false;
     for path in methods() {
-        let Some(message) = named(decoders::json_request(path, input)) else { continue };
-        understood = true;
-        let json = named(decoders::json_of_request(path, &message)).expect("a decoded request should encode as JSON");
-        let again = named(decoders::json_request(path, &json)).expect("the gateway should accept its own JSON");
-        assert_eq!(again, message, "{path}");
+        let Some(message) = checked_ok(decoders::json_request(path, input)) else { continue };
+        accepted = true;
+        let json = checked_ok(decoders::request_to_json(path, &message)).expect("a decoded request should encode as JSON");
+        let reparsed = checked_ok(decoders::json_request(path, &json)).expect("the gateway should accept its own JSON");
+        assert_eq!(reparsed, message, "{path}");
     }
     // An input with several JSON values counts as accepted, because streaming calls decode them one at a time.
-    understood || decoders::json_values(input, usize::MAX).len() > 1
+    accepted || decoders::json_values(input, usize::MAX).len() > 1
 }
 
 pub const PROC_FILES: Target = Target {
@@ -358,7 +358,7 @@ pub const GRPC_CONNECTION: Target = Target {
         "rpc/footprint.rs::scan_txn",
     ],
     corpus: connection_corpus,
-    mend: Some(|input| mend_frames(input)),
+    fixup: Some(|input| fix_frame_lengths(input)),
     run: grpc_connection,
     ..EMPTY
 };
@@ -375,7 +375,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes the headers of a gRPC request as HPACK literals without indexing.
-fn fields(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
+fn header_block(path: &str, extra_headers: &[(&str, &str)]) -> Vec<u8> {
     let first = [
         (":method", "POST"),
         (":scheme", "http"),
@@ -385,7 +385,7 @@ fn fields(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
         ("te", "trailers"),
     ];
     let mut block = Vec::new();
-    for (name, value) in first.iter().chain(more) {
+    for (name, value) in first.iter().chain(extra_headers) {
         block.push(0);
         for text in [name, value] {
             block.push(u8::try_from(text.len()).ok().filter(|len| *len < 127).expect("header name and value should be shorter than 127 bytes"));
@@ -397,10 +397,10 @@ fn fields(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
 
 /// Returns one HTTP/2 connection per RPC method, with the metadata that the server interprets, plus some HTTP/1 requests.
 fn connection_corpus() -> Vec<Vec<u8>> {
-    let more = [("grpc-timeout", "5S"), ("hasleader", "true"), ("token", "t"), ("client-api-version", "3.7")];
+    let extra_headers = [("grpc-timeout", "5S"), ("hasleader", "true"), ("token", "t"), ("client-api-version", "3.7")];
     let request = [0, 0, 0, 0, 4, 0x0a, 2, b'k', b'k'];
     let call = |path: &String| {
-        let headers = frame(HEADERS, 4, 1, &fields(path, &more));
+        let headers = frame(HEADERS, 4, 1, &header_block(path, &extra_headers));
         let parts =
             [PREFACE, &frame(SETTINGS, 0, 0, &[]), &headers, &frame(DATA, 1, 1, &request), &frame(PING, 0, 0, &[7; 8])];
         parts.concat()
@@ -423,14 +423,14 @@ fn connection_corpus() -> Vec<Vec<u8>> {
 }
 
 /// Clamps the length of the last HTTP/2 frame to the end of the input.
-fn mend_frames(input: &mut [u8]) {
+fn fix_frame_lengths(input: &mut [u8]) {
     let mut at = PREFACE.len();
     while let Some([a, b, c, ..]) = input.get(at..at + 9) {
         let length = usize::from(*a) << 16 | usize::from(*b) << 8 | usize::from(*c);
-        let left = input.len() - at - 9;
-        if length > left {
-            let left = u32::try_from(left).unwrap_or(0).to_be_bytes();
-            input[at..at + 3].copy_from_slice(&left[1..]);
+        let remaining = input.len() - at - 9;
+        if length > remaining {
+            let remaining = u32::try_from(remaining).unwrap_or(0).to_be_bytes();
+            input[at..at + 3].copy_from_slice(&remaining[1..]);
             return;
         }
         at += 9 + length;
@@ -451,23 +451,23 @@ fn grpc_connection(input: &[u8]) -> bool {
     };
     runtime().block_on(async {
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-        let served = tokio::spawn(decoders::serve_one(theirs, nobody(), limits));
-        static WELL_ASKED: WellAsked = LazyLock::new(|| connection_corpus().into_iter().collect());
-        let answer = said(ours, input, &WELL_ASKED).await;
+        let served = tokio::spawn(decoders::serve_one(theirs, stub_member(), limits));
+        static VALID_INPUTS: ValidInputs = LazyLock::new(|| connection_corpus().into_iter().collect());
+        let response = send_and_receive(ours, input, &VALID_INPUTS).await;
         // Ignore connection errors, because invalid input is expected to cause them.
         drop(served.await.expect("the connection task panicked"));
-        answer.starts_with(b"HTTP/1.1") || has_fields(&answer)
+        response.starts_with(b"HTTP/1.1") || has_headers_frame(&response)
     })
 }
 
 /// Returns whether the server's output contains an HTTP/2 HEADERS frame, which means that it responded to a call.
-fn has_fields(mut answer: &[u8]) -> bool {
-    while let Some(([a, b, c, kind, ..], rest)) = answer.split_first_chunk::<9>() {
+fn has_headers_frame(mut response: &[u8]) -> bool {
+    while let Some(([a, b, c, kind, ..], rest)) = response.split_first_chunk::<9>() {
         let length = usize::from(*a) << 16 | usize::from(*b) << 8 | usize::from(*c);
         if *kind == HEADERS {
             return true;
         }
-        answer = rest.get(length..).unwrap_or_default();
+        response = rest.get(length..).unwrap_or_default();
     }
     false
 }
@@ -475,15 +475,15 @@ fn has_fields(mut answer: &[u8]) -> bool {
 // ---- the peer port ---------------------------------------------------------------------------------------------
 
 /// A stub member that ignores raft messages and returns fixed responses to peer requests.
-struct Deaf;
+struct StubPeerHandler;
 
-fn told<T>(value: T) -> Awaited<T> {
-    let (out, answer) = oneshot::channel();
-    drop(out.send(value));
-    answer
+fn ready_response<T>(value: T) -> ReplyReceiver<T> {
+    let (sender, response) = oneshot::channel();
+    drop(sender.send(value));
+    response
 }
 
-impl Local for Deaf {
+impl LocalMember for StubPeerHandler {
     fn identity(&self) -> Identity {
         Identity { member: 1, cluster: 7, urls: vec!["http://127.0.0.1:1".into()] }
     }
@@ -492,19 +492,19 @@ impl Local for Deaf {
         true
     }
 
-    fn process(&self, _: Message) -> Awaited<Result<(), String>> {
-        told(Ok(()))
+    fn process(&self, _: Message) -> ReplyReceiver<Result<(), String>> {
+        ready_response(Ok(()))
     }
 
     fn report_unreachable(&self, _: u64) {}
 
     fn report_snapshot(&self, _: u64, _: bool) {}
 
-    fn removed(&self, _: u64) -> bool {
+    fn is_removed(&self, _: u64) -> bool {
         false
     }
 
-    fn was_removed(&self) {}
+    fn on_removed(&self) {}
 
     fn members(&self) -> Vec<MemberInfo> {
         vec![MemberInfo { id: 1, peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() }]
@@ -514,34 +514,34 @@ impl Local for Deaf {
         ("3.7.0".into(), "3.7.0".into())
     }
 
-    fn promote(&self, _: u64, _: Option<String>) -> Awaited<Result<Vec<MemberInfo>, api::Error>> {
-        told(Ok(self.members()))
+    fn promote(&self, _: u64, _: Option<String>) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
+        ready_response(Ok(self.members()))
     }
 
-    fn hash_kv(&self, _: i64) -> Awaited<Result<HashKv, api::Error>> {
-        told(Ok(HashKv::default()))
+    fn hash_kv(&self, _: i64) -> ReplyReceiver<Result<HashKv, api::Error>> {
+        ready_response(Ok(HashKv::default()))
     }
 
-    fn renew_lease(&self, _: i64) -> Awaited<Result<i64, LeaseRefusal>> {
-        told(Ok(7))
+    fn renew_lease(&self, _: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
+        ready_response(Ok(7))
     }
 
-    fn lease_time_to_live(&self, _: i64, _: bool) -> Awaited<Result<LeaseInfo, LeaseRefusal>> {
-        told(Err(LeaseRefusal::NotFound))
+    fn lease_time_to_live(&self, _: i64, _: bool) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
+        ready_response(Err(ForwardedLeaseError::NotFound))
     }
 
-    fn downgrade_enabled(&self) -> Awaited<Result<bool, String>> {
-        told(Ok(true))
+    fn downgrade_enabled(&self) -> ReplyReceiver<Result<bool, String>> {
+        ready_response(Ok(true))
     }
 
-    fn receive_image(&self, _: &Message) -> io::Result<Box<dyn ImageSink>> {
-        Ok(Box::new(Nowhere))
+    fn receive_db_snapshot(&self, _: &Message) -> io::Result<Box<dyn DbSnapshotSink>> {
+        Ok(Box::new(DiscardSink))
     }
 }
 
-struct Nowhere;
+struct DiscardSink;
 
-impl ImageSink for Nowhere {
+impl DbSnapshotSink for DiscardSink {
     fn write(&mut self, _: &[u8]) -> io::Result<()> {
         Ok(())
     }
@@ -554,9 +554,9 @@ impl ImageSink for Nowhere {
 }
 
 /// A connector that always fails, so that URLs in fuzzed requests are never dialed.
-struct Island;
+struct FailingConnector;
 
-impl Connector for Island {
+impl Connector for FailingConnector {
     fn connect(&self, _: &Url) -> Connecting {
         Box::pin(std::future::ready(Err(io::Error::other("dialing is disabled while fuzzing"))))
     }
@@ -611,20 +611,20 @@ fn http_request(line: &str, body: &[u8]) -> Vec<u8> {
 fn request_corpus() -> Vec<Vec<u8>> {
     let heartbeat =
         Message { kind: api::raft::MessageType::MsgHeartbeat, to: 1, from: 2, term: 3, ..Message::default() };
-    let mut image = BytesMut::new();
+    let mut snapshot_body = BytesMut::new();
     let snapshot = Message {
         kind: api::raft::MessageType::MsgSnap,
         snapshot: Some(super::peers::snapshot()),
         ..heartbeat.clone()
     };
-    codec::put_message(&mut image, &snapshot);
-    image.extend_from_slice(b"the image");
+    codec::put_message(&mut snapshot_body, &snapshot);
+    snapshot_body.extend_from_slice(b"the image");
     let lease = pb::LeaseKeepAliveRequest { id: 5 }.encode_to_vec();
-    let question = pb::LeaseTimeToLiveRequest { id: 5, keys: true };
-    let internal = api::pb::leasepb::LeaseInternalRequest { lease_time_to_live_request: Some(question) };
-    let asked: [(&str, Vec<u8>); 12] = [
+    let ttl_request = pb::LeaseTimeToLiveRequest { id: 5, keys: true };
+    let internal = api::pb::leasepb::LeaseInternalRequest { lease_time_to_live_request: Some(ttl_request) };
+    let endpoints: [(&str, Vec<u8>); 12] = [
         ("POST /raft", heartbeat.encode()),
-        ("POST /raft/snapshot", image.to_vec()),
+        ("POST /raft/snapshot", snapshot_body.to_vec()),
         ("GET /raft/stream/msgapp/2", vec![]),
         ("GET /raft/stream/message/2", vec![]),
         ("GET /raft/probing", vec![]),
@@ -636,42 +636,42 @@ fn request_corpus() -> Vec<Vec<u8>> {
         ("GET /downgrade/enabled", vec![]),
         ("GET /version", vec![]),
     ];
-    asked.iter().map(|(line, body)| http_request(line, body)).collect()
+    endpoints.iter().map(|(line, body)| http_request(line, body)).collect()
 }
 
 fn requests(input: &[u8]) -> bool {
     static TRANSPORT: LazyLock<Transport> = LazyLock::new(|| {
         let config = Config {
-            connector: Arc::new(Island),
+            connector: Arc::new(FailingConnector),
             dial_timeout: Duration::from_secs(1),
             snapshot_rate: u64::MAX,
             timeouts: Timeouts::default(),
         };
-        Transport::start(config, Arc::new(Deaf)).expect("failed to start the peer transport")
+        Transport::start(config, Arc::new(StubPeerHandler)).expect("failed to start the peer transport")
     });
-    let answer = runtime().block_on(async {
+    let response = runtime().block_on(async {
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
         TRANSPORT.serve(Box::new(theirs));
-        static WELL_ASKED: WellAsked = LazyLock::new(|| request_corpus().into_iter().collect());
-        said(ours, input, &WELL_ASKED).await
+        static VALID_INPUTS: ValidInputs = LazyLock::new(|| request_corpus().into_iter().collect());
+        send_and_receive(ours, input, &VALID_INPUTS).await
     });
-    assert!(answer.is_empty() || answer.starts_with(b"HTTP/1."), "the response should start with an HTTP/1 status line");
-    !answer.is_empty()
+    assert!(response.is_empty() || response.starts_with(b"HTTP/1."), "the response should start with an HTTP/1 status line");
+    !response.is_empty()
 }
 
 // ---- peer responses --------------------------------------------------------------------------------------------
 
 /// A connector whose connections respond to any request with the same bytes.
-struct Parrot(Bytes);
+struct FixedResponseConnector(Bytes);
 
-impl Connector for Parrot {
+impl Connector for FixedResponseConnector {
     fn connect(&self, _: &Url) -> Connecting {
         let bytes = self.0.clone();
         let (ours, mut theirs) = tokio::io::duplex(PIPE_BYTES);
         tokio::spawn(async move {
             // Wait for the request, because the HTTP client rejects a response that arrives before it.
-            let mut asked = [0; 16];
-            let _ = theirs.read(&mut asked).await;
+            let mut request_start = [0; 16];
+            let _ = theirs.read(&mut request_start).await;
             let _ = theirs.write_all(&bytes).await;
             let _ = theirs.shutdown().await;
             let _ = tokio::io::copy(&mut theirs, &mut tokio::io::sink()).await;
@@ -680,7 +680,7 @@ impl Connector for Parrot {
     }
 }
 
-pub const ANSWERS: Target = Target {
+pub const RESPONSES: Target = Target {
     name: "peer-answers",
     covers: &[
         "rpc/peer/ask.rs::lease_time_to_live",
@@ -706,42 +706,42 @@ pub const ANSWERS: Target = Target {
         "0\r\n\r\n",
         "etcdserver: can only promote",
     ]),
-    corpus: answer_corpus,
-    run: answers,
+    corpus: response_corpus,
+    run: responses,
     ..EMPTY
 };
 
-fn answer_corpus() -> Vec<Vec<u8>> {
-    let answer = |body: &[u8]| {
+fn response_corpus() -> Vec<Vec<u8>> {
+    let response = |body: &[u8]| {
         let head = format!("HTTP/1.1 200 OK\r\nX-Etcd-Cluster-ID: 7\r\nContent-Length: {}\r\n\r\n", body.len());
         [head.as_bytes(), body].concat()
     };
     let lease = pb::LeaseTimeToLiveResponse { id: 5, ttl: 6, granted_ttl: 7, ..Default::default() };
     let internal = api::pb::leasepb::LeaseInternalResponse { lease_time_to_live_response: Some(lease) };
     vec![
-        answer(br#"[{"id":1,"peerURLs":["http://a:1"],"name":"m","clientURLs":["http://c:1"]}]"#),
-        answer(br#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#),
-        answer(b"true"),
-        answer(br#"{"header":{"revision":9},"hash":1,"compact_revision":-1,"hash_revision":9}"#),
-        answer(&pb::LeaseKeepAliveResponse { id: 5, ttl: 7, header: None }.encode_to_vec()),
-        answer(&internal.encode_to_vec()),
+        response(br#"[{"id":1,"peerURLs":["http://a:1"],"name":"m","clientURLs":["http://c:1"]}]"#),
+        response(br#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#),
+        response(b"true"),
+        response(br#"{"header":{"revision":9},"hash":1,"compact_revision":-1,"hash_revision":9}"#),
+        response(&pb::LeaseKeepAliveResponse { id: 5, ttl: 7, header: None }.encode_to_vec()),
+        response(&internal.encode_to_vec()),
     ]
 }
 
 /// Sends every kind of peer request and uses the input as the response to each.
-fn answers(input: &[u8]) -> bool {
-    let asker = Asker::new(Arc::new(Parrot(Bytes::copy_from_slice(input))), PATIENCE, PATIENCE);
+fn responses(input: &[u8]) -> bool {
+    let client = PeerClient::new(Arc::new(FixedResponseConnector(Bytes::copy_from_slice(input))), EXCHANGE_TIMEOUT, EXCHANGE_TIMEOUT);
     let url = Url::parse("http://a:1").expect("test URL should be valid");
     runtime().block_on(async {
-        let understood = [
-            named(rpc::peer::members(&asker, &url).await).is_some(),
-            named(rpc::peer::versions(&asker, &url).await).is_some(),
-            named(rpc::peer::downgrade_enabled(&asker, &url).await).is_some(),
-            named(rpc::peer::promote(&asker, &url, 5, None).await).is_some(),
-            named(rpc::peer::hash_kv(&asker, &url, 7, 9).await).is_some(),
-            named(rpc::peer::renew_lease(&asker, &url, 5).await).is_some(),
-            named(rpc::peer::lease_time_to_live(&asker, &url, 5, true).await).is_some(),
+        let accepted = [
+            checked_ok(rpc::peer::members(&client, &url).await).is_some(),
+            checked_ok(rpc::peer::versions(&client, &url).await).is_some(),
+            checked_ok(rpc::peer::downgrade_enabled(&client, &url).await).is_some(),
+            checked_ok(rpc::peer::promote(&client, &url, 5, None).await).is_some(),
+            checked_ok(rpc::peer::hash_kv(&client, &url, 7, 9).await).is_some(),
+            checked_ok(rpc::peer::renew_lease(&client, &url, 5).await).is_some(),
+            checked_ok(rpc::peer::lease_time_to_live(&client, &url, 5, true).await).is_some(),
         ];
-        understood.contains(&true)
+        accepted.contains(&true)
     })
 }

@@ -1,11 +1,11 @@
 //! Fuzzes configuration input: flags, files, URLs, certificates, JWTs, DNS responses and discovery records.
 
-use super::{EMPTY, named, texts};
+use super::{EMPTY, checked_ok, texts};
 use crate::{Shape, Target};
 use api::pb::mvccpb::KeyValue;
 use etcd::config::table::FLAGS;
-use etcd::config::{self, Asked, Config};
-use etcd::driver::decoders::{count_records, count_servers, founders_of, signed_token, token_user};
+use etcd::config::{self, Invocation, Config};
+use etcd::driver::decoders::{count_records, count_servers, parse_discovery_members, sign_jwt, token_user};
 
 pub const COMMAND_LINE: Target = Target {
     name: "command-line",
@@ -45,18 +45,18 @@ pub const COMMAND_LINE: Target = Target {
 /// Parses the input, one argument per line, both as a command line and as the equivalent environment variables.
 fn command_line(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input);
-    let words: Vec<String> = text.lines().map(str::to_owned).collect();
+    let args: Vec<String> = text.lines().map(str::to_owned).collect();
     // Skip `--config-file`, which would read a real file and has its own fuzz target.
-    if words.iter().any(|w| w.contains("config-file")) {
+    if args.iter().any(|w| w.contains("config-file")) {
         return false;
     }
     let pairs = text.lines().filter_map(|l| l.trim_start_matches('-').split_once('='));
-    let env: Vec<(String, String)> = pairs.map(|(k, v)| (config::variable_of(k), v.to_owned())).collect();
-    let loaded = [config::load(&words, &[]), config::load(&[], &env)].map(|asked| match asked {
-        Asked::Run(loaded) => {
-            let members = named(config::initial_members(&loaded.config));
+    let env: Vec<(String, String)> = pairs.map(|(k, v)| (config::flag_to_env(k), v.to_owned())).collect();
+    let loaded = [config::load(&args, &[]), config::load(&[], &env)].map(|invocation| match invocation {
+        Invocation::Run(loaded) => {
+            let members = checked_ok(config::initial_members(&loaded.config));
             // Validation may fail, for example for members on other hosts or for unimplemented features.
-            named(config::validate(&loaded.config, &mut Vec::new()));
+            checked_ok(config::validate(&loaded.config, &mut Vec::new()));
             members.is_some()
         }
         _ => false,
@@ -110,7 +110,7 @@ pub const CONFIG_FILE: Target = Target {
     run: |input| {
         let mut config = Config::default();
         let read = config::read_file(&String::from_utf8_lossy(input), &mut config);
-        named(config::validate(&config, &mut Vec::new()));
+        checked_ok(config::validate(&config, &mut Vec::new()));
         read.is_ok()
     },
     ..EMPTY
@@ -149,8 +149,8 @@ pub const VALUES: Target = Target {
         let text = String::from_utf8_lossy(text);
         let level = etcd::logging::Level::parse(&text).is_some();
         let mut config = Config::default();
-        let set = named(FLAGS[n % FLAGS.len()].set(&mut config, &text)).is_some();
-        named(config::validate(&config, &mut Vec::new()));
+        let set = checked_ok(FLAGS[n % FLAGS.len()].set(&mut config, &text)).is_some();
+        checked_ok(config::validate(&config, &mut Vec::new()));
         drop(config.auto_compaction());
         set || level || etcd::logging::Rotation::parse(&text).is_ok()
     },
@@ -196,43 +196,43 @@ pub const URLS: Target = Target {
 
 fn urls(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input);
-    let ours = named(config::Url::parse(&text));
+    let ours = checked_ok(config::Url::parse(&text));
     if let Some(url) = &ours {
         assert_eq!(config::Url::parse(url.as_str()).as_ref(), Ok(url));
         drop((url.socket_path(), url.has_port(), url.with_host("::1")));
     }
-    let list = named(config::Url::parse_list(&text));
+    let list = checked_ok(config::Url::parse_list(&text));
     if let Some(list) = &list {
-        assert_eq!(config::Url::parse_list(&config::url::joined(list)).as_ref(), Ok(list));
+        assert_eq!(config::Url::parse_list(&config::url::join_urls(list)).as_ref(), Ok(list));
     }
-    if let Some(url) = named(rpc::peer::Url::parse(&text)) {
+    if let Some(url) = checked_ok(rpc::peer::Url::parse(&text)) {
         assert_eq!(rpc::peer::Url::parse(&url.to_string()).as_ref(), Ok(&url));
         assert!(url.address().is_none_or(|(host, _)| url.host.contains(host)));
     }
-    drop(named(rpc::peer::Url::parse_list(text.split(','))));
+    drop(checked_ok(rpc::peer::Url::parse_list(text.split(','))));
     let address = client::Address::parse(&text);
     assert!(address.authority().contains(address.server_name()));
     assert!(text.contains('%') || text.contains(address.authority()));
     assert_eq!(go::Proxies::parse(&text, &text, &text).select(true, "localhost:1"), None);
     assert_eq!(go::Proxies::parse("", "proxy:1", &format!("{text},*")).select(true, &text), None);
-    let pairs = named(config::named(&text));
+    let pairs = checked_ok(config::parse_urls_map(&text));
     if let Some(pairs) = &pairs {
-        assert_eq!(config::named(&config::pairs(pairs)).as_ref(), Ok(pairs));
-        drop(config::distinct(pairs));
+        assert_eq!(config::parse_urls_map(&config::format_urls_map(pairs)).as_ref(), Ok(pairs));
+        drop(config::check_duplicate_urls(pairs));
     }
-    let restored = named(etcdutl::decoders::initial_cluster(&text));
-    drop(named(etcdutl::decoders::url_list(&text)));
+    let restored = checked_ok(etcdutl::decoders::initial_cluster(&text));
+    drop(checked_ok(etcdutl::decoders::url_list(&text)));
     ours.is_some() || list.is_some() || pairs.is_some() || restored.is_some()
 }
 
 /// A DNS query with ID 7 for the SRV records of `_etcd-server._tcp.a.`.
 const DNS_QUESTION: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x0c_etcd-server\x04_tcp\x01a\0\0\x21\0\x01";
 
-pub const DNS_ANSWERS: Target = Target {
+pub const DNS_RESPONSES: Target = Target {
     name: "dns-answers",
     covers: &["client/dns.rs::is_answer", "client/dns.rs::records"],
     corpus: dns_corpus,
-    mend: Some(mend_question),
+    fixup: Some(fix_question),
     run: |input| {
         let count = count_records(input, DNS_QUESTION, 7);
         assert!(count.unwrap_or(0) <= input.len() / 12, "each DNS record should take at least 12 bytes of input");
@@ -242,19 +242,19 @@ pub const DNS_ANSWERS: Target = Target {
 };
 
 /// Restores the ID, response flag and question, so that the mutated DNS response still matches the query.
-fn mend_question(input: &mut Vec<u8>) {
-    let own = DNS_QUESTION.len();
-    input.resize(input.len().max(own), 0);
+fn fix_question(input: &mut Vec<u8>) {
+    let question_len = DNS_QUESTION.len();
+    input.resize(input.len().max(question_len), 0);
     input[..2].copy_from_slice(&DNS_QUESTION[..2]);
     input[2] |= 0x80;
     input[4..6].copy_from_slice(&DNS_QUESTION[4..6]);
-    input[12..own].copy_from_slice(&DNS_QUESTION[12..]);
+    input[12..question_len].copy_from_slice(&DNS_QUESTION[12..]);
 }
 
 /// Returns a DNS response with two SRV records, one with a compressed name, and two responses without records.
 fn dns_corpus() -> Vec<Vec<u8>> {
-    let head = |flags: [u8; 2], answers: u8| {
-        [&[0, 7], &flags[..], &[0, 1, 0, answers, 0, 0, 0, 0], &DNS_QUESTION[12..]].concat()
+    let head = |flags: [u8; 2], record_count: u8| {
+        [&[0, 7], &flags[..], &[0, 1, 0, record_count, 0, 0, 0, 0], &DNS_QUESTION[12..]].concat()
     };
     let record = |target: &[u8]| {
         let data = [&[0, 1, 0, 0, 9, 0x4c], target].concat();
@@ -355,17 +355,17 @@ pub const PROXIES: Target = Target {
     run: |input| {
         let endpoint = client::naming::Endpoint::parse(input);
         if let Some(endpoint) = &endpoint {
-            let again = client::naming::Endpoint::parse(endpoint.encode().as_bytes());
+            let reparsed = client::naming::Endpoint::parse(endpoint.encode().as_bytes());
             // Re-encoding escapes `<` and control characters as six bytes each. A value that then exceeds the size limit is rejected on write and need not round-trip.
             let is_long = endpoint.encode().len() > client::naming::VALUE_BYTES_MAX;
-            assert!(is_long || again.is_some_and(|again| again.addr == endpoint.addr), "{endpoint:?}");
+            assert!(is_long || reparsed.is_some_and(|reparsed| reparsed.addr == endpoint.addr), "{endpoint:?}");
         }
-        let shown = etcd::decoders::proxy_address(input);
-        assert!(shown.as_ref().is_none_or(|address| address.len() <= input.len()));
+        let proxy_address = etcd::decoders::proxy_address(input);
+        assert!(proxy_address.as_ref().is_none_or(|address| address.len() <= input.len()));
         let text = String::from_utf8_lossy(input);
         let host = etcd::decoders::host_of(&text);
         assert!(text.contains('%') || host.as_ref().is_none_or(|host| text.contains(host)));
-        endpoint.is_some() || shown.is_some() || host.is_some()
+        endpoint.is_some() || proxy_address.is_some() || host.is_some()
     },
     ..EMPTY
 };
@@ -385,14 +385,14 @@ pub const DISCOVERY: Target = Target {
             ..KeyValue::default()
         };
         let members: Vec<_> = (0..).zip(lines).map(member).collect();
-        let Some(text) = named(founders_of(size, "k0", &members)) else { return false };
-        assert!(config::named(&text).is_ok(), "the initial cluster returned by discovery should parse: {text}");
+        let Some(text) = checked_ok(parse_discovery_members(size, "k0", &members)) else { return false };
+        assert!(config::parse_urls_map(&text).is_ok(), "the initial cluster returned by discovery should parse: {text}");
         true
     },
     ..EMPTY
 };
 
-pub const SIGNED_TOKENS: Target = Target {
+pub const JWT: Target = Target {
     name: "signed-tokens",
     covers: &["etcd/driver/auth/jwt.rs::object", "etcd/driver/auth/jwt.rs::user"],
     corpus: token_corpus,
@@ -406,14 +406,14 @@ fn token_corpus() -> Vec<Vec<u8>> {
         br#"1{"exp":1e300,"nbf":-1,"revision":18446744073709551616,"username":""}"#,
         br#"1{"username":"\u00e9\ud83d\ude00","revision":2.5}"#,
     ];
-    let whole = format!("0{}", signed_token(r#"{"exp":4102444800,"revision":3,"username":"alice"}"#));
-    claims.iter().map(|claims| claims.to_vec()).chain([whole.into_bytes()]).collect()
+    let token = format!("0{}", sign_jwt(r#"{"exp":4102444800,"revision":3,"username":"alice"}"#));
+    claims.iter().map(|claims| claims.to_vec()).chain([token.into_bytes()]).collect()
 }
 
 /// Verifies a JWT. If the first input byte is `0`, the rest is the token. Otherwise the rest is a claim set, which is signed first.
 fn tokens(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input.get(1..).unwrap_or_default());
-    let token = if input.first() == Some(&b'0') { text.to_string() } else { signed_token(&text) };
+    let token = if input.first() == Some(&b'0') { text.to_string() } else { sign_jwt(&text) };
     let user = token_user(&token, 1_700_000_000);
     assert!(user.as_ref().is_none_or(|(name, _)| name.len() <= token.len()), "the user name should not be longer than its token");
     user.is_some()
@@ -424,8 +424,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_answers_of_name_servers_that_are_mutated_are_understood() {
-        let counts: Vec<_> = dns_corpus().iter().map(|answer| count_records(answer, DNS_QUESTION, 7)).collect();
+    fn dns_corpus_has_expected_record_counts() {
+        let counts: Vec<_> = dns_corpus().iter().map(|response| count_records(response, DNS_QUESTION, 7)).collect();
         assert_eq!(counts, [Some(2), Some(0), Some(0)]);
     }
 }

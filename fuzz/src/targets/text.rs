@@ -1,6 +1,6 @@
 //! Fuzzes the parsers for Go's number, duration, quoted string and CSV syntax, and for version strings.
 
-use super::{EMPTY, named, texts};
+use super::{EMPTY, checked_ok, texts};
 use crate::{Shape, Target};
 use api::version::Version;
 
@@ -13,20 +13,20 @@ pub const NUMBERS: Target = Target {
     corpus: || texts(&["0", "-42", "0x1F", "0b101", "0o17", "1_000", "9223372036854775807", "-9223372036854775808"]),
     run: |input| {
         let text = String::from_utf8_lossy(input);
-        let mut understood = named(go::parse_bool(&text)).is_some();
+        let mut accepted = checked_ok(go::parse_bool(&text)).is_some();
         for base in [0, 10, 16] {
-            if let Some(n) = named(go::parse_int(&text, base)) {
-                understood = true;
-                let again = if base == 16 { radix_16(n) } else { n.to_string() };
-                assert_eq!(go::parse_int(&again, base), Ok(n));
+            if let Some(n) = checked_ok(go::parse_int(&text, base)) {
+                accepted = true;
+                let formatted = if base == 16 { radix_16(n) } else { n.to_string() };
+                assert_eq!(go::parse_int(&formatted, base), Ok(n));
             }
             for bits in [8, 32, 64] {
-                if let Some(n) = named(go::parse_uint(&text, base, bits)) {
+                if let Some(n) = checked_ok(go::parse_uint(&text, base, bits)) {
                     assert!(bits == 64 || n < 1 << bits, "{n} has more than {bits} bits");
                 }
             }
         }
-        understood
+        accepted
     },
     ..EMPTY
 };
@@ -42,7 +42,7 @@ pub const DURATIONS: Target = Target {
     shape: Shape::Text(&["h", "m", "s", "ms", "us", "µs", "μs", "ns", ".", "-", "+", "0", "9999999999999999999"]),
     corpus: || texts(&["0", "1h2m3.5s", "-1.5h", "100ms", "9223372036854775807ns", ".5s", "3µs"]),
     run: |input| {
-        let Some(ns) = named(go::parse_duration(&String::from_utf8_lossy(input))) else { return false };
+        let Some(ns) = checked_ok(go::parse_duration(&String::from_utf8_lossy(input))) else { return false };
         assert_eq!(go::parse_duration(&go::format_nanoseconds(ns)), Ok(ns), "{}", go::format_nanoseconds(ns));
         true
     },
@@ -70,7 +70,7 @@ pub const CSV: Target = Target {
     shape: Shape::Text(&["\"", "\"\"", ",", "\n", "\r\n", "\r", " ", "é"]),
     corpus: || texts(&["a,b", "\"a,b\",c", "\"a\"\"b\"", "http://a:1,http://b:2", "a,,b"]),
     run: |input| {
-        let Some(parts) = named(go::split_csv(&String::from_utf8_lossy(input))) else { return false };
+        let Some(parts) = checked_ok(go::split_csv(&String::from_utf8_lossy(input))) else { return false };
         // Skip the round trip for carriage returns, because they are dropped before a newline, as in Go.
         if parts.is_empty() || parts.iter().any(|part| part.contains('\r')) {
             return true;

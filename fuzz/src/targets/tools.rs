@@ -1,7 +1,7 @@
 //! Fuzzes the input of etcdctl and etcdutl: transaction scripts, command-line arguments, database files and WAL files.
 
-use super::apply::populated;
-use super::{EMPTY, named, texts, world};
+use super::apply::populated_db;
+use super::{EMPTY, checked_ok, texts, fixtures};
 use crate::{Shape, Target};
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -57,7 +57,7 @@ pub const TXN_LINES: Target = Target {
     ..EMPTY
 };
 
-pub const CTL_WORDS: Target = Target {
+pub const CTL_ARGS: Target = Target {
     name: "ctl-words",
     covers: &["cobra/flags.rs::parse"],
     shape: Shape::Text(&[
@@ -94,47 +94,47 @@ pub const CTL_WORDS: Target = Target {
             "member\nadd\n-h",
         ])
     },
-    run: ctl_words,
+    run: ctl_args,
     ..EMPTY
 };
 
 /// Runs etcdctl with one argument per input line. An empty `--cert=` is prepended, so that commands fail before dialing a server. Commands that read stdin or a password are skipped.
-fn ctl_words(input: &[u8]) -> bool {
-    let refused = OsString::from("--cert=");
-    let given = input.split(|b| *b == b'\n').map(|word| OsString::from_vec(word.to_vec()));
-    let reads = |word: &OsString| {
-        let word = word.to_string_lossy();
-        ["user", "interactive", "put", "restore"].iter().any(|name| word.contains(name)) || word.starts_with("-i")
+fn ctl_args(input: &[u8]) -> bool {
+    let empty_cert = OsString::from("--cert=");
+    let fuzzed_args = input.split(|b| *b == b'\n').map(|arg| OsString::from_vec(arg.to_vec()));
+    let reads_stdin = |arg: &OsString| {
+        let arg = arg.to_string_lossy();
+        ["user", "interactive", "put", "restore"].iter().any(|name| arg.contains(name)) || arg.starts_with("-i")
     };
-    let given: Vec<OsString> = given.collect();
-    if given.iter().any(reads) {
+    let fuzzed_args: Vec<OsString> = fuzzed_args.collect();
+    if fuzzed_args.iter().any(reads_stdin) {
         return false;
     }
-    let completes = given.first().is_some_and(|word| word.to_string_lossy().starts_with("__"));
-    let words = if completes { given } else { [vec![refused], given].concat() };
-    cobra::run(&etcdctl::PROGRAM, words) == 0
+    let completes = fuzzed_args.first().is_some_and(|arg| arg.to_string_lossy().starts_with("__"));
+    let args = if completes { fuzzed_args } else { [vec![empty_cert], fuzzed_args].concat() };
+    cobra::run(&etcdctl::PROGRAM, args) == 0
 }
 
 /// A temporary directory, on tmpfs if available, that is removed on drop.
-struct Folder(PathBuf);
+struct TempDir(PathBuf);
 
-impl Folder {
-    fn new() -> Folder {
+impl TempDir {
+    fn new() -> TempDir {
         static COUNT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
         let n = COUNT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let memory = Path::new("/dev/shm");
         let root = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
         let path = root.join(format!("oxetcd-fuzz-{}-{n}", std::process::id()));
         std::fs::create_dir(&path).expect("failed to create a temporary directory");
-        Folder(path)
+        TempDir(path)
     }
 
-    fn word(&self, name: &str) -> OsString {
+    fn join(&self, name: &str) -> OsString {
         self.0.join(name).into()
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDir {
     fn drop(&mut self) {
         // Ignore errors, because at worst some temporary files are left behind.
         let _ = std::fs::remove_dir_all(&self.0);
@@ -144,32 +144,32 @@ impl Drop for Folder {
 pub const SNAPSHOT_FILE: Target = Target {
     name: "snapshot-file",
     covers: &["etcdutl/file.rs::open", "etcdutl/status.rs::record", "etcdutl/status.rs::read"],
-    corpus: || vec![populated().to_vec()],
-    mend: Some(|input| super::files::mend_metas(input)),
+    corpus: || vec![populated_db().to_vec()],
+    fixup: Some(|input| super::files::fix_meta_checksums(input)),
     run: snapshot_file,
     ..EMPTY
 };
 
 /// Runs etcdutl's `snapshot status`, `hashkv` and `snapshot restore` on the input file.
 fn snapshot_file(input: &[u8]) -> bool {
-    let folder = Folder::new();
-    let file = folder.word("snapshot");
+    let temp_dir = TempDir::new();
+    let file = temp_dir.join("snapshot");
     let mut handle = std::fs::File::create(&file).expect("failed to create the snapshot file");
     handle.write_all(input).expect("failed to write the snapshot file");
     drop(handle);
-    let tool = |words: &[&str], more: &[OsString]| {
-        let words = words.iter().map(OsString::from).chain(more.iter().cloned()).collect();
-        cobra::run(&etcdutl::PROGRAM, words)
+    let tool = |args: &[&str], extra_args: &[OsString]| {
+        let args = args.iter().map(OsString::from).chain(extra_args.iter().cloned()).collect();
+        cobra::run(&etcdutl::PROGRAM, args)
     };
     let status = tool(&["snapshot", "status", "--write-out=json"], std::slice::from_ref(&file));
     let hash = tool(&["hashkv", "--write-out=fields"], std::slice::from_ref(&file));
     assert!(status <= 4 && hash <= 4, "unexpected exit code: snapshot status {status}, hashkv {hash}");
-    status == 0 && hash == 0 && restored(&folder, file, tool)
+    status == 0 && hash == 0 && restore_and_check(&temp_dir, file, tool)
 }
 
 /// Restores the snapshot file and, on success, checks that `snapshot status` accepts the restored database.
-fn restored(folder: &Folder, file: OsString, tool: impl Fn(&[&str], &[OsString]) -> u8) -> bool {
-    let target = folder.word("restored");
+fn restore_and_check(temp_dir: &TempDir, file: OsString, tool: impl Fn(&[&str], &[OsString]) -> u8) -> bool {
+    let target = temp_dir.join("restored");
     let mut option = OsString::from("--data-dir=");
     option.push(&target);
     let code = tool(&["snapshot", "restore", "--skip-hash-check"], &[option, file]);
@@ -186,8 +186,8 @@ pub const STORED_RECORD: Target = Target {
     shape: Shape::Proto(0),
     corpus: super::apply::requests,
     run: |input| {
-        let entry = world::entry(7, input.to_vec());
-        named(etcdutl::decoders::needed_by_entry(&entry)).is_some()
+        let entry = fixtures::entry(7, input.to_vec());
+        checked_ok(etcdutl::decoders::min_version_for_entry(&entry)).is_some()
     },
     ..EMPTY
 };
@@ -195,24 +195,24 @@ pub const STORED_RECORD: Target = Target {
 pub const DATABASE_PAGES: Target = Target {
     name: "database-pages",
     covers: &["etcdutl/dump/db.rs::opened"],
-    corpus: || vec![populated().to_vec()],
-    mend: Some(|input| super::files::mend_metas(input)),
+    corpus: || vec![populated_db().to_vec()],
+    fixup: Some(|input| super::files::fix_meta_checksums(input)),
     run: database_pages,
     ..EMPTY
 };
 
 /// Runs all page inspection commands and several `bbolt surgery` commands on the input file.
 fn database_pages(input: &[u8]) -> bool {
-    let folder = Folder::new();
-    let (file, copy) = (folder.word("a-db"), folder.word("copy"));
+    let temp_dir = TempDir::new();
+    let (file, copy) = (temp_dir.join("a-db"), temp_dir.join("copy"));
     std::fs::write(&file, input).expect("failed to write the database file");
     let tool = |line: &str| {
-        let words = line.split(' ').map(|word| match word {
+        let args = line.split(' ').map(|arg| match arg {
             "FILE" => file.clone(),
             "COPY" => copy.clone(),
-            word => word.into(),
+            arg => arg.into(),
         });
-        cobra::run(&etcdutl::PROGRAM, words.collect())
+        cobra::run(&etcdutl::PROGRAM, args.collect())
     };
     for line in [
         "bbolt info FILE",
@@ -234,15 +234,15 @@ fn database_pages(input: &[u8]) -> bool {
         // Remove the output file, because the commands refuse to overwrite it.
         drop(std::fs::remove_file(&copy));
     }
-    for words in [["list-bucket", ""], ["hash", ""], ["scan-keys", "0"], ["iterate-bucket", "key"]] {
-        let words = [OsString::from(words[0]), file.clone(), OsString::from(words[1])];
-        let words = words.into_iter().filter(|word| !word.is_empty()).collect();
-        assert!(cobra::run(&etcdutl::dump::DB, words) <= 1);
+    for args in [["list-bucket", ""], ["hash", ""], ["scan-keys", "0"], ["iterate-bucket", "key"]] {
+        let args = [OsString::from(args[0]), file.clone(), OsString::from(args[1])];
+        let args = args.into_iter().filter(|arg| !arg.is_empty()).collect();
+        assert!(cobra::run(&etcdutl::dump::DB, args) <= 1);
     }
     tool("bbolt check FILE") == 0
 }
 
-pub const SHOWN_RECORDS: Target = Target {
+pub const DUMPED_RECORDS: Target = Target {
     name: "shown-records",
     covers: &[
         "etcdutl/dump/records.rs::decoded",
@@ -255,11 +255,11 @@ pub const SHOWN_RECORDS: Target = Target {
     run: |input| {
         let (key, value) = input.split_at(input.len().min(17));
         for bucket in ["key", "lease", "auth", "authRoles", "authUsers", "meta", "members"] {
-            drop(named(etcdutl::dump::decoders::decoded(bucket.as_bytes(), key, value)));
-            drop(named(etcdutl::dump::decoders::decoded(bucket.as_bytes(), &[b'_'; 17], input)));
+            drop(checked_ok(etcdutl::dump::decoders::format_decoded(bucket.as_bytes(), key, value)));
+            drop(checked_ok(etcdutl::dump::decoders::format_decoded(bucket.as_bytes(), &[b'_'; 17], input)));
         }
-        drop(named(etcdutl::decoders::member_of(input)));
-        etcdutl::dump::decoders::normal(&input.to_vec().into()).is_some()
+        drop(checked_ok(etcdutl::decoders::parse_member(input)));
+        etcdutl::dump::decoders::decode_normal_entry(&input.to_vec().into()).is_some()
     },
     ..EMPTY
 };
@@ -274,34 +274,34 @@ pub const MEMBER_DIRECTORY: Target = Target {
         "etcdutl/dump/logs.rs::change",
         "etcdutl/dump/logs.rs::record",
     ],
-    corpus: super::files::member_log,
-    mend: Some(super::files::mend_records),
+    corpus: super::files::member_wal,
+    fixup: Some(super::files::fix_wal_checksums),
     run: member_directory,
     ..EMPTY
 };
 
 /// Runs the offline tools on a data directory that has the input as its WAL and an empty database.
 fn member_directory(input: &[u8]) -> bool {
-    let folder = Folder::new();
-    let (snap, wal) = (folder.word("member/snap"), folder.word("member/wal"));
+    let temp_dir = TempDir::new();
+    let (snap, wal) = (temp_dir.join("member/snap"), temp_dir.join("member/wal"));
     [&snap, &wal].into_iter().for_each(|dir| std::fs::create_dir_all(dir).expect("failed to create the data directory"));
     let segment = Path::new(&wal).join("0000000000000000-0000000000000000.wal");
     std::fs::write(segment, input).expect("failed to write the WAL segment");
     let database = Path::new(&snap).join("db");
     drop(store::Store::open(disk::RealDisk::shared(), &database, store::Options::default()).expect("failed to create the database"));
-    let dir = OsString::from(&folder.0);
+    let dir = OsString::from(&temp_dir.0);
     let mut data_dir = OsString::from("--data-dir=");
     data_dir.push(&dir);
-    let tool = |words: &[&str], last: &OsString| {
-        let words = words.iter().map(OsString::from).chain([last.clone()]).collect();
-        cobra::run(&etcdutl::PROGRAM, words)
+    let tool = |args: &[&str], last: &OsString| {
+        let args = args.iter().map(OsString::from).chain([last.clone()]).collect();
+        cobra::run(&etcdutl::PROGRAM, args)
     };
-    let shown = etcdutl::dump::logs(vec![dir.clone()]);
+    let dump = etcdutl::dump::logs(vec![dir.clone()]);
     let raw = etcdutl::dump::logs(vec!["-raw".into(), dir.clone()]);
-    let found = tool(&["recover", "-w=json"], &dir);
+    let recover = tool(&["recover", "-w=json"], &dir);
     let reset = tool(&["auth", "reset-root", "--disable"], &data_dir);
-    assert!(shown <= 1 && raw <= 1 && found <= 1 && reset <= 1, "unexpected exit code: dump {shown}, raw dump {raw}, recover {found}, reset-root {reset}");
-    shown == 0 && found == 0 && reset == 0
+    assert!(dump <= 1 && raw <= 1 && recover <= 1 && reset <= 1, "unexpected exit code: dump {dump}, raw dump {raw}, recover {recover}, reset-root {reset}");
+    dump == 0 && recover == 0 && reset == 0
 }
 
 pub const TOOL_FLAGS: Target = Target {
@@ -316,10 +316,10 @@ pub const TOOL_FLAGS: Target = Target {
             Flag { name: "start", kind: Kind::Uint, default: "0", help: "" },
             Flag { name: "dir", kind: Kind::Text, default: "", help: "" },
         ];
-        let words: Vec<OsString> = input.split(|b| *b == b'\n').map(|word| OsString::from_vec(word.to_vec())).collect();
-        let given = words.len();
-        flags(FLAGS, words).is_ok_and(|read| {
-            assert!(read.args.len() <= given, "the parser returned more arguments than it was given");
+        let args: Vec<OsString> = input.split(|b| *b == b'\n').map(|arg| OsString::from_vec(arg.to_vec())).collect();
+        let arg_count = args.len();
+        flags(FLAGS, args).is_ok_and(|read| {
+            assert!(read.args.len() <= arg_count, "the parser returned more arguments than it was given");
             true
         })
     },
@@ -359,8 +359,8 @@ pub const METRICS: Target = Target {
         let histogram = etcdctl::decoders::Metrics::parse(&String::from_utf8_lossy(input)).histogram("a");
         assert!(histogram.quantile(0.99).is_none_or(|bound| !bound.is_nan()), "a quantile should not be NaN");
         let body = etcdutl::dump::decoders::body_of(input);
-        let shown = etcdutl::dump::decoders::listing(&String::from_utf8_lossy(input));
-        assert!(shown.starts_with("# server version: "));
+        let listing = etcdutl::dump::decoders::listing(&String::from_utf8_lossy(input));
+        assert!(listing.starts_with("# server version: "));
         body.is_ok_and(|body| {
             assert!(body.len() <= 3 * input.len(), "the body should exceed the response size only by UTF-8 replacement characters");
             etcdutl::dump::decoders::listing(&body).starts_with("# server version: ")

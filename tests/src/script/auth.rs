@@ -1,7 +1,7 @@
 //! Authorization scripts: every RPC of every service for each kind of caller, and key ranges against range permissions.
 
-use crate::ask::{self, Op as _};
-use crate::record::{Side, brief};
+use crate::request::{self, Op as _};
+use crate::record::{ScriptSession, format_status};
 use api::pb::authpb::{Permission, UserAddOptions, permission::Type};
 use api::pb::{etcdserverpb as pb, v3electionpb as elect, v3lockpb as lock};
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use prost::Message;
 use tonic::Status;
 
 /// The proto files, used to check that the script covers every RPC.
-const PROTOCOL: [&str; 4] = [
+const PROTO_FILES: [&str; 4] = [
     include_str!("../../../proto/rpc.proto"),
     include_str!("../../../proto/v3lock.proto"),
     include_str!("../../../proto/v3election.proto"),
@@ -23,14 +23,14 @@ const EMPTY: i64 = 1003;
 const LOCK: i64 = 1004;
 const CAMPAIGN: i64 = 1005;
 /// First of the lease IDs that callers try to revoke. Caller `n` uses this ID plus `n`.
-const DOOMED: i64 = 1100;
+const REVOCABLE: i64 = 1100;
 
 /// The password of all test users.
 pub const PASSWORD: &str = "correct horse battery staple";
 
 /// Which part of a response is recorded in the transcript.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Shown {
+enum RecordMode {
     /// Record the complete response.
     Whole,
     /// Record only success or the error, because the response body differs between servers.
@@ -42,18 +42,18 @@ enum Shown {
 }
 
 /// An RPC to send: the method path, the encoded request, and how to record the response.
-type Call = (&'static str, Bytes, Shown);
+type Call = (&'static str, Bytes, RecordMode);
 
 fn call(path: &'static str, request: &impl Message) -> Call {
-    (path, request.encode_to_vec().into(), Shown::Whole)
+    (path, request.encode_to_vec().into(), RecordMode::Whole)
 }
 
 fn outcome(path: &'static str, request: &impl Message) -> Call {
-    (path, request.encode_to_vec().into(), Shown::Outcome)
+    (path, request.encode_to_vec().into(), RecordMode::Outcome)
 }
 
-fn stream(path: &'static str, request: &impl Message, shown: Shown) -> Call {
-    (path, request.encode_to_vec().into(), shown)
+fn stream(path: &'static str, request: &impl Message, mode: RecordMode) -> Call {
+    (path, request.encode_to_vec().into(), mode)
 }
 
 fn bytes(text: &str) -> Bytes {
@@ -66,11 +66,11 @@ pub fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
 }
 
 /// Sends a setup request without recording it, and panics if it fails.
-async fn set(side: &Side, token: &str, path: &'static str, request: &impl Message) -> Bytes {
+async fn setup_call(session: &ScriptSession, token: &str, path: &'static str, request: &impl Message) -> Bytes {
     let metadata = [("token", token)];
     let metadata = if token.is_empty() { &[][..] } else { &metadata };
-    let answer = side.wire.bytes(path, request.encode_to_vec().into(), metadata).await;
-    answer.unwrap_or_else(|e| panic!("setup request {path} failed: {e}"))
+    let response = session.wire.bytes(path, request.encode_to_vec().into(), metadata).await;
+    response.unwrap_or_else(|e| panic!("setup request {path} failed: {e}"))
 }
 
 pub const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
@@ -88,101 +88,101 @@ pub fn role(name: &str) -> pb::AuthRoleAddRequest {
     pb::AuthRoleAddRequest { name: name.into() }
 }
 
-pub fn held(user: &str, role: &str) -> pb::AuthUserGrantRoleRequest {
+pub fn grant_role_request(user: &str, role: &str) -> pb::AuthUserGrantRoleRequest {
     pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() }
 }
 
-pub fn granted(name: &str, perm: Permission) -> pb::AuthRoleGrantPermissionRequest {
+pub fn grant_permission_request(name: &str, perm: Permission) -> pb::AuthRoleGrantPermissionRequest {
     pb::AuthRoleGrantPermissionRequest { name: name.into(), perm: Some(perm) }
 }
 
 /// Authenticates as user `name` and returns the token.
-pub async fn log_in(side: &Side, name: &str) -> String {
+pub async fn log_in(session: &ScriptSession, name: &str) -> String {
     let request = pb::AuthenticateRequest { name: name.into(), password: PASSWORD.into() };
-    let answer = set(side, "", AUTHENTICATE, &request).await;
-    pb::AuthenticateResponse::decode(answer).expect("failed to decode the Authenticate response").token
+    let response = setup_call(session, "", AUTHENTICATE, &request).await;
+    pb::AuthenticateResponse::decode(response).expect("failed to decode the Authenticate response").token
 }
 
 /// Creates the users `root`, `nobody`, `reader` and `writer`. The last two may respectively read and write keys under `k/`. Does not enable auth.
-pub async fn users(side: &Side) {
+pub async fn create_users(session: &ScriptSession) {
     for name in ["root", "nobody", "reader", "writer"] {
-        set(side, "", USER_ADD, &user(name)).await;
+        setup_call(session, "", USER_ADD, &user(name)).await;
     }
     for name in ["root", "reader", "writer", "other"] {
-        set(side, "", ROLE_ADD, &role(name)).await;
+        setup_call(session, "", ROLE_ADD, &role(name)).await;
     }
     for name in ["root", "reader", "writer"] {
-        set(side, "", GRANT_ROLE, &held(name, name)).await;
+        setup_call(session, "", GRANT_ROLE, &grant_role_request(name, name)).await;
     }
-    set(side, "", GRANT_PERMISSION, &granted("reader", permission(Type::Read, "k/", "k0"))).await;
-    set(side, "", GRANT_PERMISSION, &granted("writer", permission(Type::Write, "k/", "k0"))).await;
+    setup_call(session, "", GRANT_PERMISSION, &grant_permission_request("reader", permission(Type::Read, "k/", "k0"))).await;
+    setup_call(session, "", GRANT_PERMISSION, &grant_permission_request("writer", permission(Type::Write, "k/", "k0"))).await;
 }
 
 /// Builds a grant for a lease that expires one minute after the lease with the previous ID.
 ///
 /// Leases are listed by remaining TTL, and Go etcd reads the clock for each comparison. On a busy machine, leases that expire together would be listed in an unpredictable order.
-fn lasting(id: i64) -> pb::LeaseGrantRequest {
-    ask::grant(id, 60 * id)
+fn staggered_grant(id: i64) -> pb::LeaseGrantRequest {
+    request::grant(id, 60 * id)
 }
 
-async fn scenery(side: &Side) {
+async fn set_up_fixture(session: &ScriptSession) {
     for id in [SHARED, SECRET, EMPTY, LOCK, CAMPAIGN] {
-        set(side, "", ask::GRANT, &lasting(id)).await;
+        setup_call(session, "", request::GRANT, &staggered_grant(id)).await;
     }
     for n in 0..6 {
-        set(side, "", ask::GRANT, &lasting(DOOMED + n)).await;
-        set(side, "", ask::PUT, &pb::PutRequest { lease: DOOMED + n, ..ask::put(&format!("k/doomed{n}"), "v") }).await;
+        setup_call(session, "", request::GRANT, &staggered_grant(REVOCABLE + n)).await;
+        setup_call(session, "", request::PUT, &pb::PutRequest { lease: REVOCABLE + n, ..request::put(&format!("k/doomed{n}"), "v") }).await;
     }
-    set(side, "", ask::PUT, &pb::PutRequest { lease: SHARED, ..ask::put("k/shared", "v") }).await;
-    set(side, "", ask::PUT, &pb::PutRequest { lease: SECRET, ..ask::put("secret", "v") }).await;
+    setup_call(session, "", request::PUT, &pb::PutRequest { lease: SHARED, ..request::put("k/shared", "v") }).await;
+    setup_call(session, "", request::PUT, &pb::PutRequest { lease: SECRET, ..request::put("secret", "v") }).await;
     // Elect a leader, because an authorized Observe call would otherwise block.
     let campaign = elect::CampaignRequest { name: bytes("k/election"), lease: CAMPAIGN, value: bytes("v") };
-    set(side, "", "/v3electionpb.Election/Campaign", &campaign).await;
-    users(side).await;
-    set(side, "", ENABLE, &pb::AuthEnableRequest {}).await;
+    setup_call(session, "", "/v3electionpb.Election/Campaign", &campaign).await;
+    create_users(session).await;
+    setup_call(session, "", ENABLE, &pb::AuthEnableRequest {}).await;
 }
 
 /// Returns all RPCs for caller `n`. The names and IDs that they modify include `n`, so that callers do not interfere.
 fn calls(n: usize) -> Vec<Call> {
     let number = i64::try_from(n).expect("caller index should fit in i64");
-    [keys(n), leases(number), members(), maintenance(), management(n), recipes(), last()].concat()
+    [keys(n), leases(number), members(), maintenance(), management(n), recipes(), health()].concat()
 }
 
 fn keys(n: usize) -> Vec<Call> {
     let mut calls = Vec::new();
     for key in ["k/a", "secret"] {
-        let serializable = pb::RangeRequest { serializable: true, ..ask::get(key) };
-        let put = ask::put(key, &n.to_string());
-        let reads = ask::txn(vec![ask::present(key)], vec![ask::get(key).op()], vec![]);
-        let writes = ask::txn(vec![], vec![put.clone().op()], vec![]);
-        let nested = ask::txn(vec![], vec![ask::txn(vec![], vec![], vec![writes.clone().op()]).op()], vec![]);
+        let serializable = pb::RangeRequest { serializable: true, ..request::get(key) };
+        let put = request::put(key, &n.to_string());
+        let reads = request::txn(vec![request::present(key)], vec![request::get(key).op()], vec![]);
+        let writes = request::txn(vec![], vec![put.clone().op()], vec![]);
+        let nested = request::txn(vec![], vec![request::txn(vec![], vec![], vec![writes.clone().op()]).op()], vec![]);
         calls.extend([
-            call(ask::RANGE, &ask::get(key)),
-            call(ask::RANGE, &serializable),
-            call(ask::RANGE, &ask::range(key, ask::FROM)),
-            stream(ask::RANGE_STREAM, &ask::get(key), Shown::First),
-            call(ask::PUT, &put),
-            call(ask::PUT, &pb::PutRequest { prev_kv: true, ..put.clone() }),
-            call(ask::PUT, &pb::PutRequest { lease: SHARED, ..put.clone() }),
-            call(ask::PUT, &pb::PutRequest { lease: SECRET, ..put.clone() }),
-            call(ask::TXN, &reads),
-            call(ask::TXN, &writes),
-            call(ask::TXN, &nested),
-            call(ask::DELETE, &ask::delete(&format!("{key}{n}"), "")),
-            call(ask::DELETE, &pb::DeleteRangeRequest { prev_kv: true, ..ask::delete(&format!("{key}{n}"), "") }),
-            stream(ask::WATCH, &ask::create(ask::watch(key, "")), Shown::First),
-            stream(ask::WATCH, &ask::create(ask::watch(key, ask::FROM)), Shown::First),
+            call(request::RANGE, &request::get(key)),
+            call(request::RANGE, &serializable),
+            call(request::RANGE, &request::range(key, request::FROM)),
+            stream(request::RANGE_STREAM, &request::get(key), RecordMode::First),
+            call(request::PUT, &put),
+            call(request::PUT, &pb::PutRequest { prev_kv: true, ..put.clone() }),
+            call(request::PUT, &pb::PutRequest { lease: SHARED, ..put.clone() }),
+            call(request::PUT, &pb::PutRequest { lease: SECRET, ..put.clone() }),
+            call(request::TXN, &reads),
+            call(request::TXN, &writes),
+            call(request::TXN, &nested),
+            call(request::DELETE, &request::delete(&format!("{key}{n}"), "")),
+            call(request::DELETE, &pb::DeleteRangeRequest { prev_kv: true, ..request::delete(&format!("{key}{n}"), "") }),
+            stream(request::WATCH, &request::create(request::watch(key, "")), RecordMode::First),
+            stream(request::WATCH, &request::create(request::watch(key, request::FROM)), RecordMode::First),
         ]);
     }
     calls.extend([
-        call(ask::RANGE, &ask::get("")),
-        call(ask::PUT, &ask::put("", "")),
-        call(ask::TXN, &ask::txn(vec![], vec![], vec![])),
-        call(ask::COMPACT, &pb::CompactionRequest { revision: 2 + n as i64, physical: false }),
+        call(request::RANGE, &request::get("")),
+        call(request::PUT, &request::put("", "")),
+        call(request::TXN, &request::txn(vec![], vec![], vec![])),
+        call(request::COMPACT, &pb::CompactionRequest { revision: 2 + n as i64, physical: false }),
         stream(
-            ask::WATCH,
-            &ask::create(pb::WatchCreateRequest { start_revision: -1, ..ask::watch("k", "") }),
-            Shown::First,
+            request::WATCH,
+            &request::create(pb::WatchCreateRequest { start_revision: -1, ..request::watch("k", "") }),
+            RecordMode::First,
         ),
     ]);
     calls
@@ -190,17 +190,17 @@ fn keys(n: usize) -> Vec<Call> {
 
 fn leases(n: i64) -> Vec<Call> {
     let mut calls = vec![
-        call(ask::GRANT, &lasting(2000 + n)),
-        call(ask::REVOKE, &pb::LeaseRevokeRequest { id: DOOMED + n }),
-        call(ask::REVOKE, &pb::LeaseRevokeRequest { id: 999 }),
-        call(ask::LEASES, &pb::LeaseLeasesRequest {}),
+        call(request::GRANT, &staggered_grant(2000 + n)),
+        call(request::REVOKE, &pb::LeaseRevokeRequest { id: REVOCABLE + n }),
+        call(request::REVOKE, &pb::LeaseRevokeRequest { id: 999 }),
+        call(request::LEASES, &pb::LeaseLeasesRequest {}),
     ];
     for id in [SHARED, SECRET, EMPTY, 999] {
         let keep_alive = pb::LeaseKeepAliveRequest { id };
-        calls.push(stream(ask::KEEP_ALIVE, &keep_alive, Shown::First));
+        calls.push(stream(request::KEEP_ALIVE, &keep_alive, RecordMode::First));
         for keys in [false, true] {
             // Record only the outcome, because the remaining TTL can differ by a second.
-            calls.push(outcome(ask::TIME_TO_LIVE, &pb::LeaseTimeToLiveRequest { id, keys }));
+            calls.push(outcome(request::TIME_TO_LIVE, &pb::LeaseTimeToLiveRequest { id, keys }));
         }
     }
     calls
@@ -209,13 +209,13 @@ fn leases(n: i64) -> Vec<Call> {
 fn members() -> Vec<Call> {
     let peer_ur_ls = || vec!["http://127.0.0.1:1".to_owned()];
     vec![
-        outcome(ask::MEMBER_ADD, &pb::MemberAddRequest { peer_ur_ls: peer_ur_ls(), is_learner: true }),
-        outcome(ask::MEMBER_ADD, &pb::MemberAddRequest { peer_ur_ls: vec!["nonsense".into()], is_learner: true }),
-        outcome(ask::MEMBER_REMOVE, &pb::MemberRemoveRequest { id: 7 }),
+        outcome(request::MEMBER_ADD, &pb::MemberAddRequest { peer_ur_ls: peer_ur_ls(), is_learner: true }),
+        outcome(request::MEMBER_ADD, &pb::MemberAddRequest { peer_ur_ls: vec!["nonsense".into()], is_learner: true }),
+        outcome(request::MEMBER_REMOVE, &pb::MemberRemoveRequest { id: 7 }),
         outcome("/etcdserverpb.Cluster/MemberUpdate", &pb::MemberUpdateRequest { id: 7, peer_ur_ls: peer_ur_ls() }),
         outcome("/etcdserverpb.Cluster/MemberPromote", &pb::MemberPromoteRequest { id: 7 }),
-        outcome(ask::MEMBER_LIST, &pb::MemberListRequest { linearizable: false }),
-        outcome(ask::MEMBER_LIST, &pb::MemberListRequest { linearizable: true }),
+        outcome(request::MEMBER_LIST, &pb::MemberListRequest { linearizable: false }),
+        outcome(request::MEMBER_LIST, &pb::MemberListRequest { linearizable: true }),
     ]
 }
 
@@ -224,34 +224,34 @@ fn maintenance() -> Vec<Call> {
         |action: pb::alarm_request::AlarmAction| pb::AlarmRequest { action: action as i32, member_id: 7, alarm: 1 };
     use pb::alarm_request::AlarmAction::{Deactivate, Get};
     vec![
-        call(ask::ALARM, &alarm(Get)),
-        call(ask::ALARM, &alarm(Deactivate)),
-        outcome(ask::STATUS, &pb::StatusRequest {}),
-        call(ask::DEFRAGMENT, &pb::DefragmentRequest {}),
-        outcome(ask::HASH, &pb::HashRequest {}),
-        call(ask::HASH_KV, &ask::hash_kv(0)),
-        stream(ask::SNAPSHOT, &pb::SnapshotRequest {}, Shown::End),
-        call(ask::MOVE_LEADER, &pb::MoveLeaderRequest { target_id: 7 }),
-        call(ask::DOWNGRADE, &pb::DowngradeRequest { action: 0, version: "3.5".into() }),
+        call(request::ALARM, &alarm(Get)),
+        call(request::ALARM, &alarm(Deactivate)),
+        outcome(request::STATUS, &pb::StatusRequest {}),
+        call(request::DEFRAGMENT, &pb::DefragmentRequest {}),
+        outcome(request::HASH, &pb::HashRequest {}),
+        call(request::HASH_KV, &request::hash_kv(0)),
+        stream(request::SNAPSHOT, &pb::SnapshotRequest {}, RecordMode::End),
+        call(request::MOVE_LEADER, &pb::MoveLeaderRequest { target_id: 7 }),
+        call(request::DOWNGRADE, &pb::DowngradeRequest { action: 0, version: "3.5".into() }),
     ]
 }
 
 fn management(n: usize) -> Vec<Call> {
-    let (name, own) = (format!("u{n}"), format!("r{n}"));
+    let (name, role_name) = (format!("u{n}"), format!("r{n}"));
     let change = |password: &str| pb::AuthUserChangePasswordRequest {
         name: name.clone(),
         password: password.into(),
         ..Default::default()
     };
     let (key, range_end) = (bytes("x"), bytes("y"));
-    let revoke = pb::AuthRoleRevokePermissionRequest { role: own.clone(), key, range_end };
-    let without = pb::AuthUserAddRequest {
+    let revoke = pb::AuthRoleRevokePermissionRequest { role: role_name.clone(), key, range_end };
+    let passwordless = pb::AuthUserAddRequest {
         name: format!("w{n}"),
         options: Some(UserAddOptions { no_password: true }),
         ..Default::default()
     };
-    let get = |name: &str| call("/etcdserverpb.Auth/UserGet", &pb::AuthUserGetRequest { name: name.into() });
-    let show = |role: &str| call("/etcdserverpb.Auth/RoleGet", &pb::AuthRoleGetRequest { role: role.into() });
+    let get_user = |name: &str| call("/etcdserverpb.Auth/UserGet", &pb::AuthUserGetRequest { name: name.into() });
+    let get_role = |role: &str| call("/etcdserverpb.Auth/RoleGet", &pb::AuthRoleGetRequest { role: role.into() });
     let login = |name: &str, password: &str| {
         outcome(AUTHENTICATE, &pb::AuthenticateRequest { name: name.into(), password: password.into() })
     };
@@ -262,7 +262,7 @@ fn management(n: usize) -> Vec<Call> {
         call(USER_ADD, &user(&name)),
         call(USER_ADD, &user("")),
         call(USER_ADD, &pb::AuthUserAddRequest { password: "p".repeat(73), ..user("long") }),
-        call(USER_ADD, &without),
+        call(USER_ADD, &passwordless),
         login(&name, PASSWORD),
         login(&name, "wrong"),
         login("unheard of", PASSWORD),
@@ -272,32 +272,32 @@ fn management(n: usize) -> Vec<Call> {
         login(&name, "another"),
         call("/etcdserverpb.Auth/UserChangePassword", &change("")),
         login(&name, ""),
-        call(ROLE_ADD, &role(&own)),
+        call(ROLE_ADD, &role(&role_name)),
         call(ROLE_ADD, &role("")),
-        call(GRANT_PERMISSION, &granted(&own, permission(Type::Readwrite, "x", "y"))),
-        call(GRANT_PERMISSION, &granted(&own, permission(Type::Read, "y", "x"))),
+        call(GRANT_PERMISSION, &grant_permission_request(&role_name, permission(Type::Readwrite, "x", "y"))),
+        call(GRANT_PERMISSION, &grant_permission_request(&role_name, permission(Type::Read, "y", "x"))),
         // etcd #15619: a permission with an empty key.
-        call(GRANT_PERMISSION, &granted(&own, permission(Type::Read, "", ""))),
-        call(GRANT_PERMISSION, &granted(&own, permission(Type::Read, "", "\0"))),
-        call(GRANT_PERMISSION, &pb::AuthRoleGrantPermissionRequest { name: own.clone(), perm: None }),
-        call(GRANT_ROLE, &held(&name, &own)),
-        call(GRANT_ROLE, &held(&name, "unheard of")),
-        get(&name),
-        show(&own),
+        call(GRANT_PERMISSION, &grant_permission_request(&role_name, permission(Type::Read, "", ""))),
+        call(GRANT_PERMISSION, &grant_permission_request(&role_name, permission(Type::Read, "", "\0"))),
+        call(GRANT_PERMISSION, &pb::AuthRoleGrantPermissionRequest { name: role_name.clone(), perm: None }),
+        call(GRANT_ROLE, &grant_role_request(&name, &role_name)),
+        call(GRANT_ROLE, &grant_role_request(&name, "unheard of")),
+        get_user(&name),
+        get_role(&role_name),
     ];
-    calls.extend(["root", "nobody", "reader", "unheard of"].map(get));
-    calls.extend(["root", "reader", "writer", "other", "unheard of"].map(show));
-    let taken = pb::AuthUserRevokeRoleRequest { name: name.clone(), role: own.clone() };
+    calls.extend(["root", "nobody", "reader", "unheard of"].map(get_user));
+    calls.extend(["root", "reader", "writer", "other", "unheard of"].map(get_role));
+    let revoke_role = pb::AuthUserRevokeRoleRequest { name: name.clone(), role: role_name.clone() };
     calls.extend([
         call("/etcdserverpb.Auth/UserList", &pb::AuthUserListRequest {}),
         call("/etcdserverpb.Auth/RoleList", &pb::AuthRoleListRequest {}),
         call("/etcdserverpb.Auth/RoleRevokePermission", &revoke),
         call("/etcdserverpb.Auth/RoleRevokePermission", &revoke),
-        call("/etcdserverpb.Auth/UserRevokeRole", &taken),
-        call("/etcdserverpb.Auth/UserRevokeRole", &taken),
-        call(GRANT_ROLE, &held(&name, &own)),
-        call("/etcdserverpb.Auth/RoleDelete", &pb::AuthRoleDeleteRequest { role: own }),
-        get(&name),
+        call("/etcdserverpb.Auth/UserRevokeRole", &revoke_role),
+        call("/etcdserverpb.Auth/UserRevokeRole", &revoke_role),
+        call(GRANT_ROLE, &grant_role_request(&name, &role_name)),
+        call("/etcdserverpb.Auth/RoleDelete", &pb::AuthRoleDeleteRequest { role: role_name }),
+        get_user(&name),
         call("/etcdserverpb.Auth/UserDelete", &pb::AuthUserDeleteRequest { name }),
         call("/etcdserverpb.Auth/RoleDelete", &pb::AuthRoleDeleteRequest { role: "root".into() }),
         call("/etcdserverpb.Auth/UserDelete", &pb::AuthUserDeleteRequest { name: "root".into() }),
@@ -321,17 +321,17 @@ fn recipes() -> Vec<Call> {
         ),
         outcome("/v3electionpb.Election/Proclaim", &elect::ProclaimRequest { leader: Some(leader.clone()), value }),
         outcome("/v3electionpb.Election/Leader", &elect::LeaderRequest { name: name.clone() }),
-        stream("/v3electionpb.Election/Observe", &elect::LeaderRequest { name: name.clone() }, Shown::First),
+        stream("/v3electionpb.Election/Observe", &elect::LeaderRequest { name: name.clone() }, RecordMode::First),
         outcome("/v3electionpb.Election/Resign", &elect::ResignRequest { leader: Some(leader) }),
     ]
 }
 
 /// Returns the gRPC health service calls, which require no authentication.
-fn last() -> Vec<Call> {
+fn health() -> Vec<Call> {
     vec![
         outcome("/grpc.health.v1.Health/Check", &api::pb::grpc_health_v1::HealthCheckRequest::default()),
         outcome("/grpc.health.v1.Health/List", &api::pb::grpc_health_v1::HealthListRequest::default()),
-        stream("/grpc.health.v1.Health/Watch", &api::pb::grpc_health_v1::HealthCheckRequest::default(), Shown::First),
+        stream("/grpc.health.v1.Health/Watch", &api::pb::grpc_health_v1::HealthCheckRequest::default(), RecordMode::First),
     ]
 }
 
@@ -341,7 +341,7 @@ pub const DISABLE: &str = "/etcdserverpb.Auth/AuthDisable";
 /// Returns the `/package.Service/Method` path of every RPC in the proto files.
 fn all_paths() -> Vec<String> {
     let mut paths = Vec::new();
-    for file in PROTOCOL {
+    for file in PROTO_FILES {
         let (mut package, mut service) = ("", "");
         for line in file.lines().map(str::trim) {
             let word =
@@ -355,57 +355,57 @@ fn all_paths() -> Vec<String> {
 }
 
 /// Sends every RPC as every kind of caller, and records the responses.
-pub async fn table(side: &mut Side) {
-    let asked: Vec<&str> = calls(0).iter().map(|(path, ..)| *path).chain([DISABLE]).collect();
-    let missing: Vec<String> = all_paths().into_iter().filter(|path| !asked.contains(&path.as_str())).collect();
+pub async fn permission_matrix(session: &mut ScriptSession) {
+    let covered: Vec<&str> = calls(0).iter().map(|(path, ..)| *path).chain([DISABLE]).collect();
+    let missing: Vec<String> = all_paths().into_iter().filter(|path| !covered.contains(&path.as_str())).collect();
     assert!(missing.is_empty(), "RPCs missing from the permission matrix: {missing:?}");
-    scenery(side).await;
+    set_up_fixture(session).await;
     for (n, name) in ["no token", "bad token", "nobody", "reader", "writer", "root"].into_iter().enumerate() {
         for call in calls(n) {
             // Log in before each call, because some calls change passwords, which invalidates tokens.
-            let token = token_of(side, name).await;
-            make(side, name, &token, call).await;
+            let token = token_of(session, name).await;
+            call_as(session, name, &token, call).await;
         }
-        let token = token_of(side, name).await;
-        make(side, name, &token, call(DISABLE, &pb::AuthDisableRequest {})).await;
+        let token = token_of(session, name).await;
+        call_as(session, name, &token, call(DISABLE, &pb::AuthDisableRequest {})).await;
     }
 }
 
-async fn token_of(side: &Side, name: &str) -> Option<String> {
+async fn token_of(session: &ScriptSession, name: &str) -> Option<String> {
     match name {
         "no token" => None,
         "bad token" => Some("bad.1".to_owned()),
-        name => Some(log_in(side, name).await),
+        name => Some(log_in(session, name).await),
     }
 }
 
-async fn make(side: &mut Side, name: &str, token: &Option<String>, (path, request, shown): Call) {
+async fn call_as(session: &mut ScriptSession, name: &str, token: &Option<String>, (path, request, mode): Call) {
     let metadata: Vec<_> = token.iter().map(|token| ("token", token.as_str())).collect();
-    let shown_request = format!("{name}: {path} {:?}", request);
-    let answer = match shown {
-        Shown::Whole | Shown::Outcome => side.wire.bytes(path, request, &metadata).await.map(Some),
-        Shown::First | Shown::End => {
-            let mut stream = side.wire.stream(path, request, &metadata);
+    let label = format!("{name}: {path} {:?}", request);
+    let response = match mode {
+        RecordMode::Whole | RecordMode::Outcome => session.wire.bytes(path, request, &metadata).await.map(Some),
+        RecordMode::First | RecordMode::End => {
+            let mut stream = session.wire.stream(path, request, &metadata);
             stream.half_close();
-            first_or_end(&mut stream, shown).await
+            first_or_end(&mut stream, mode).await
         }
     };
-    let answer = match (answer, shown) {
-        (Err(status), _) => brief(&status),
+    let response = match (response, mode) {
+        (Err(status), _) => format_status(&status),
         (Ok(None), _) => "the stream ended".into(),
-        (Ok(Some(_)), Shown::Outcome) => "ok".into(),
+        (Ok(Some(_)), RecordMode::Outcome) => "ok".into(),
         // RangeStream nests the Range response, including its header, in an outer message.
-        (Ok(Some(answer)), _) if path == ask::RANGE_STREAM => readable(&range_of(answer)),
-        (Ok(Some(answer)), _) => readable(&answer),
+        (Ok(Some(response)), _) if path == request::RANGE_STREAM => format_response(&range_of(response)),
+        (Ok(Some(response)), _) => format_response(&response),
     };
-    side.write(shown_request, answer, &[]);
+    session.record_text(label, response, &[]);
 }
 
-async fn first_or_end(stream: &mut crate::wire::Stream, shown: Shown) -> Result<Option<Bytes>, Status> {
+async fn first_or_end(stream: &mut crate::wire::Stream, mode: RecordMode) -> Result<Option<Bytes>, Status> {
     loop {
         let message: Option<Raw> = stream.next().await?;
-        match (message, shown) {
-            (Some(_), Shown::End) => {}
+        match (message, mode) {
+            (Some(_), RecordMode::End) => {}
             (message, _) => return Ok(message.map(|raw| raw.0)),
         }
     }
@@ -446,29 +446,29 @@ fn range_of(chunk: Bytes) -> Bytes {
 }
 
 /// Formats any encoded response for the transcript. Keeps only the revision from the header (always field 1), because the IDs and the term differ between servers.
-fn readable(answer: &Bytes) -> String {
+fn format_response(response: &Bytes) -> String {
     #[derive(Clone, PartialEq, Message)]
-    struct Headed {
+    struct HeaderOnly {
         #[prost(message, optional, tag = "1")]
         header: Option<pb::ResponseHeader>,
     }
-    let Ok(Headed { header: Some(header) }) = Headed::decode(answer.clone()) else {
-        return format!("{answer:?}");
+    let Ok(HeaderOnly { header: Some(header) }) = HeaderOnly::decode(response.clone()) else {
+        return format!("{response:?}");
     };
     let length = header.encoded_len();
     let rest =
-        if answer.first() == Some(&0x0a) { answer.slice((2 + length).min(answer.len())..) } else { answer.clone() };
+        if response.first() == Some(&0x0a) { response.slice((2 + length).min(response.len())..) } else { response.clone() };
     format!("at revision {}: {rest:?}", header.revision)
 }
 
 /// Tests each kind of key range against each kind of range permission (GHSA-xg4h-6gfc-h4m8).
-pub async fn ranges(side: &mut Side) {
+pub async fn ranges(session: &mut ScriptSession) {
     let shapes = [("c", ""), ("c", "c\0"), ("c", "e"), ("c", "\0"), ("a", "b"), ("e", "g"), ("e", "d"), ("b", "a")];
-    users(side).await;
+    create_users(session).await;
     for (key, value) in [("a", "1"), ("c", "2"), ("d", "3"), ("f", "4")] {
-        set(side, "", ask::PUT, &ask::put(key, value)).await;
+        setup_call(session, "", request::PUT, &request::put(key, value)).await;
     }
-    set(side, "", ENABLE, &pb::AuthEnableRequest {}).await;
+    setup_call(session, "", ENABLE, &pb::AuthEnableRequest {}).await;
     let steps = [
         permission(Type::Read, "c", ""),
         permission(Type::Readwrite, "c", "d"),
@@ -478,24 +478,24 @@ pub async fn ranges(side: &mut Side) {
         permission(Type::Readwrite, "a", "\0"),
     ];
     for step in steps {
-        let root = log_in(side, "root").await;
-        set(side, &root, GRANT_PERMISSION, &granted("reader", step)).await;
-        let token = Some(log_in(side, "reader").await);
+        let root = log_in(session, "root").await;
+        setup_call(session, &root, GRANT_PERMISSION, &grant_permission_request("reader", step)).await;
+        let token = Some(log_in(session, "reader").await);
         for (key, end) in shapes {
-            let watch = ask::create(ask::watch(key, end));
-            let delete = ask::delete(key, end);
-            let txn = ask::txn(vec![], vec![], vec![ask::txn(vec![], vec![delete.op()], vec![]).op()]);
+            let watch = request::create(request::watch(key, end));
+            let delete = request::delete(key, end);
+            let txn = request::txn(vec![], vec![], vec![request::txn(vec![], vec![delete.op()], vec![]).op()]);
             for call in [
-                call(ask::RANGE, &ask::range(key, end)),
-                stream(ask::RANGE_STREAM, &ask::range(key, end), Shown::First),
-                stream(ask::WATCH, &watch, Shown::First),
-                call(ask::TXN, &ask::txn(vec![], vec![ask::range(key, end).op()], vec![])),
-                call(ask::TXN, &txn),
+                call(request::RANGE, &request::range(key, end)),
+                stream(request::RANGE_STREAM, &request::range(key, end), RecordMode::First),
+                stream(request::WATCH, &watch, RecordMode::First),
+                call(request::TXN, &request::txn(vec![], vec![request::range(key, end).op()], vec![])),
+                call(request::TXN, &txn),
             ] {
-                make(side, "reader", &token, call).await;
+                call_as(session, "reader", &token, call).await;
             }
         }
-        let everything = ask::create(ask::watch("", "\0"));
-        make(side, "reader", &token, stream(ask::WATCH, &everything, Shown::First)).await;
+        let everything = request::create(request::watch("", "\0"));
+        call_as(session, "reader", &token, stream(request::WATCH, &everything, RecordMode::First)).await;
     }
 }

@@ -1,6 +1,6 @@
 //! Script that exercises every endpoint of the JSON gateway, including errors and streams.
 
-use crate::record::Side;
+use crate::record::ScriptSession;
 use crate::web::{self, Reply};
 use serde_json::Value;
 
@@ -9,22 +9,22 @@ const VOLATILE: [&str; 8] =
     ["raft_term", "raftTerm", "raftIndex", "raftAppliedIndex", "dbSize", "dbSizeInUse", "remaining_bytes", "TTL"];
 
 /// Sends an HTTP request and records the response with normalized JSON, because Go deliberately randomizes JSON whitespace.
-fn ask_with(side: &mut Side, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Reply {
-    let mut reply = web::send(&side.address, method, path, headers, body);
+fn send(session: &mut ScriptSession, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Reply {
+    let mut reply = web::send(&session.address, method, path, headers, body);
     let raw = reply.body.clone();
-    reply.body = laid_out(&raw);
+    reply.body = normalize_json(&raw);
     let shown = headers.iter().filter(|(name, _)| *name != "Authorization");
-    side.write(format!("{method} {path} {:?} {body}", shown.collect::<Vec<_>>()), reply.shown(), &[]);
+    session.record_text(format!("{method} {path} {:?} {body}", shown.collect::<Vec<_>>()), reply.summary(), &[]);
     Reply { body: raw, ..reply }
 }
 
-fn ask(side: &mut Side, path: &str, body: &str) -> Reply {
-    ask_with(side, "POST", path, &[], body)
+fn post(session: &mut ScriptSession, path: &str, body: &str) -> Reply {
+    send(session, "POST", path, &[], body)
 }
 
-fn laid_out(body: &str) -> String {
+fn normalize_json(body: &str) -> String {
     let Ok(mut json) = serde_json::from_str::<Value>(body) else { return body.to_owned() };
-    hide(&mut json);
+    mask_volatile(&mut json);
     format!("{json:#}")
 }
 
@@ -35,40 +35,40 @@ fn sort_members(name: &str, json: &mut Value) {
     }
 }
 
-fn hide(json: &mut Value) {
+fn mask_volatile(json: &mut Value) {
     match json {
         Value::Object(fields) => fields.iter_mut().for_each(|(name, value)| match VOLATILE.contains(&name.as_str()) {
             true => *value = "N".into(),
             false => {
                 sort_members(name, value);
-                hide(value);
+                mask_volatile(value);
             }
         }),
-        Value::Array(values) => values.iter_mut().for_each(hide),
+        Value::Array(values) => values.iter_mut().for_each(mask_volatile),
         _ => {}
     }
 }
 
 /// Posts a malformed body and records only the HTTP status and the gRPC code, because parser error texts differ from Go's.
-fn ask_badly(side: &mut Side, path: &str, body: &str) {
-    let reply = web::post(&side.address, path, body);
+fn post_malformed(session: &mut ScriptSession, path: &str, body: &str) {
+    let reply = web::post(&session.address, path, body);
     let code = serde_json::from_str::<Value>(&reply.body).map(|json| json["code"].clone());
-    side.write(format!("POST {path} {body}"), format!("{} {code:?}", reply.status), &[]);
+    session.record_text(format!("POST {path} {body}"), format!("{} {code:?}", reply.status), &[]);
 }
 
 /// Runs the JSON gateway script, except for the authentication part.
-pub async fn talk(side: &mut Side) {
-    keys(side);
-    transactions(side);
-    leases(side);
-    cluster(side);
-    maintenance(side);
-    recipes(side);
-    refusals(side);
-    streams(side);
+pub async fn run(session: &mut ScriptSession) {
+    keys(session);
+    transactions(session);
+    leases(session);
+    cluster(session);
+    maintenance(session);
+    recipes(session);
+    invalid_requests(session);
+    streams(session);
 }
 
-fn keys(side: &mut Side) {
+fn keys(session: &mut ScriptSession) {
     for (path, body) in [
         ("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#),
         ("/v3/kv/put", r#"{"key":"Zm9v","value":"YmF6","prev_kv":true}"#),
@@ -96,11 +96,11 @@ fn keys(side: &mut Side) {
         ("/v3/kv/compaction", r#"{"revision":"300"}"#),
         ("/v3/kv/range", r#"{"key":"Zm9v","revision":"2"}"#),
     ] {
-        ask(side, path, body);
+        post(session, path, body);
     }
 }
 
-fn transactions(side: &mut Side) {
+fn transactions(session: &mut ScriptSession) {
     for body in [
         r#"{"compare":[{"target":"VALUE","key":"Zm9v","value":"-_8="}],
             "success":[{"request_put":{"key":"dA==","value":"MQ=="}},{"requestRange":{"key":"dA=="}}],
@@ -114,11 +114,11 @@ fn transactions(side: &mut Side) {
         r#"{"success":[{"request_put":{"key":"ZA=="}},{"request_put":{"key":"ZA=="}}]}"#,
         "{}",
     ] {
-        ask(side, "/v3/kv/txn", body);
+        post(session, "/v3/kv/txn", body);
     }
 }
 
-fn leases(side: &mut Side) {
+fn leases(session: &mut ScriptSession) {
     for (path, body) in [
         ("/v3/lease/grant", r#"{"TTL":600,"ID":77}"#),
         ("/v3/lease/grant", r#"{"TTL":"600","ID":"77"}"#),
@@ -135,27 +135,27 @@ fn leases(side: &mut Side) {
         ("/v3/kv/lease/revoke", r#"{"ID":"77"}"#),
         ("/v3/lease/revoke", r#"{"ID":"77"}"#),
     ] {
-        ask(side, path, body);
+        post(session, path, body);
     }
 }
 
-fn cluster(side: &mut Side) {
-    ask(side, "/v3/cluster/member/list", "{}");
-    ask(side, "/v3/cluster/member/list", r#"{"linearizable":true}"#);
-    ask(side, "/v3/cluster/member/add", r#"{"peerURLs":["nonsense"]}"#);
+fn cluster(session: &mut ScriptSession) {
+    post(session, "/v3/cluster/member/list", "{}");
+    post(session, "/v3/cluster/member/list", r#"{"linearizable":true}"#);
+    post(session, "/v3/cluster/member/add", r#"{"peerURLs":["nonsense"]}"#);
     let added =
-        web::post(&side.address, "/v3/cluster/member/add", r#"{"peerURLs":["http://127.0.0.1:1"],"isLearner":true}"#);
+        web::post(&session.address, "/v3/cluster/member/add", r#"{"peerURLs":["http://127.0.0.1:1"],"isLearner":true}"#);
     let id = added.json()["member"]["ID"].as_str().expect("added member should have an ID").to_owned();
-    side.name_id(id.parse().expect("member ID should be a number"), "ADDED");
-    side.write("add a learner".into(), laid_out(&added.body), &[]);
-    ask(side, "/v3/cluster/member/promote", &format!(r#"{{"ID":"{id}"}}"#));
-    ask(side, "/v3/cluster/member/update", &format!(r#"{{"ID":"{id}","peerURLs":["http://127.0.0.1:2"]}}"#));
-    ask(side, "/v3/cluster/member/remove", &format!(r#"{{"ID":"{id}"}}"#));
-    ask(side, "/v3/cluster/member/remove", &format!(r#"{{"ID":"{id}"}}"#));
-    ask(side, "/v3/cluster/member/promote", r#"{"ID":"5"}"#);
+    session.alias_id(id.parse().expect("member ID should be a number"), "ADDED");
+    session.record_text("add a learner".into(), normalize_json(&added.body), &[]);
+    post(session, "/v3/cluster/member/promote", &format!(r#"{{"ID":"{id}"}}"#));
+    post(session, "/v3/cluster/member/update", &format!(r#"{{"ID":"{id}","peerURLs":["http://127.0.0.1:2"]}}"#));
+    post(session, "/v3/cluster/member/remove", &format!(r#"{{"ID":"{id}"}}"#));
+    post(session, "/v3/cluster/member/remove", &format!(r#"{{"ID":"{id}"}}"#));
+    post(session, "/v3/cluster/member/promote", r#"{"ID":"5"}"#);
 }
 
-fn maintenance(side: &mut Side) {
+fn maintenance(session: &mut ScriptSession) {
     for (path, body) in [
         ("/v3/maintenance/alarm", r#"{"action":"ACTIVATE","alarm":"NOSPACE","memberID":"5"}"#),
         ("/v3/maintenance/alarm", r#"{"action":"GET"}"#),
@@ -171,47 +171,47 @@ fn maintenance(side: &mut Side) {
         ("/v3/maintenance/downgrade", r#"{"action":"ENABLE","version":"3.2"}"#),
         ("/v3/maintenance/downgrade", r#"{"action":"CANCEL"}"#),
     ] {
-        ask(side, path, body);
+        post(session, path, body);
     }
-    let hash = web::post(&side.address, "/v3/maintenance/hash", "{}").json();
-    side.write("a hash".into(), format!("{} {}", hash["hash"].is_u64(), hash["header"]["revision"]), &[]);
-    let image = web::post(&side.address, "/v3/maintenance/snapshot", "{}");
-    let lines: Vec<Value> = image.body.lines().map(|l| serde_json::from_str(l).expect("each line of the stream should be JSON")).collect();
+    let hash = web::post(&session.address, "/v3/maintenance/hash", "{}").json();
+    session.record_text("a hash".into(), format!("{} {}", hash["hash"].is_u64(), hash["header"]["revision"]), &[]);
+    let snapshot = web::post(&session.address, "/v3/maintenance/snapshot", "{}");
+    let lines: Vec<Value> = snapshot.body.lines().map(|l| serde_json::from_str(l).expect("each line of the stream should be JSON")).collect();
     let last = lines.last().map(|line| line["result"].clone()).unwrap_or_default();
     let names: Vec<_> = last.as_object().map(|fields| fields.keys().cloned().collect()).unwrap_or_default();
-    side.write("a snapshot".into(), format!("{} {}\n{names:?}", image.status, lines.len() > 1), &[]);
+    session.record_text("a snapshot".into(), format!("{} {}\n{names:?}", snapshot.status, lines.len() > 1), &[]);
 }
 
-fn recipes(side: &mut Side) {
-    ask(side, "/v3/lease/grant", r#"{"TTL":600,"ID":81}"#);
-    let locked = ask(side, "/v3/lock/lock", r#"{"name":"bG9jaw==","lease":"81"}"#).json();
-    ask(side, "/v3/lock/unlock", &format!(r#"{{"key":{}}}"#, locked["key"]));
-    ask(side, "/v3/election/leader", r#"{"name":"dm90ZQ=="}"#);
-    let won = ask(side, "/v3/election/campaign", r#"{"name":"dm90ZQ==","lease":81,"value":"bWU="}"#).json();
+fn recipes(session: &mut ScriptSession) {
+    post(session, "/v3/lease/grant", r#"{"TTL":600,"ID":81}"#);
+    let locked = post(session, "/v3/lock/lock", r#"{"name":"bG9jaw==","lease":"81"}"#).json();
+    post(session, "/v3/lock/unlock", &format!(r#"{{"key":{}}}"#, locked["key"]));
+    post(session, "/v3/election/leader", r#"{"name":"dm90ZQ=="}"#);
+    let won = post(session, "/v3/election/campaign", r#"{"name":"dm90ZQ==","lease":81,"value":"bWU="}"#).json();
     let leader = &won["leader"];
-    ask(side, "/v3/election/proclaim", &format!(r#"{{"leader":{leader},"value":"eW91"}}"#));
-    ask(side, "/v3/election/leader", r#"{"name":"dm90ZQ=="}"#);
-    let mut seen = web::open(&side.address, "POST", "/v3/election/observe", &[], r#"{"name":"dm90ZQ=="}"#);
-    let lines = seen.lines(1).iter().map(|line| laid_out(line)).collect::<Vec<_>>().join("\n");
-    side.write("observe".into(), lines, &[]);
-    seen.hang_up();
-    ask(side, "/v3/election/resign", &format!(r#"{{"leader":{leader}}}"#));
-    ask(side, "/v3/election/resign", "{}");
-    ask(side, "/v3/lock/lock", r#"{"name":"bG9jaw==","lease":"99"}"#);
+    post(session, "/v3/election/proclaim", &format!(r#"{{"leader":{leader},"value":"eW91"}}"#));
+    post(session, "/v3/election/leader", r#"{"name":"dm90ZQ=="}"#);
+    let mut observer = web::open(&session.address, "POST", "/v3/election/observe", &[], r#"{"name":"dm90ZQ=="}"#);
+    let lines = observer.lines(1).iter().map(|line| normalize_json(line)).collect::<Vec<_>>().join("\n");
+    session.record_text("observe".into(), lines, &[]);
+    observer.close();
+    post(session, "/v3/election/resign", &format!(r#"{{"leader":{leader}}}"#));
+    post(session, "/v3/election/resign", "{}");
+    post(session, "/v3/lock/lock", r#"{"name":"bG9jaw==","lease":"99"}"#);
 }
 
-fn refusals(side: &mut Side) {
+fn invalid_requests(session: &mut ScriptSession) {
     for body in ["{", "[]", "x", "1", r#"{"key":1}"#, r#"{"key":"*"}"#, r#"{"limit":"x"}"#, r#"{"limit":1.5}"#, "}"] {
-        ask_badly(side, "/v3/kv/range", body);
+        post_malformed(session, "/v3/kv/range", body);
     }
     for method in ["GET", "PUT", "DELETE", "HEAD", "PATCH"] {
-        ask_with(side, method, "/v3/kv/range", &[], "");
+        send(session, method, "/v3/kv/range", &[], "");
     }
     for path in
         ["/v3/", "/v3", "/v3/nothing", "/v3/kv/range/", "/v3/kv/rangestream", "/v2/keys", "/v3alpha/kv/range", "/"]
     {
-        ask(side, path, "{}");
-        ask_with(side, "GET", path, &[], "");
+        post(session, path, "{}");
+        send(session, "GET", path, &[], "");
     }
     let form = ("Content-Type", "application/x-www-form-urlencoded");
     for headers in [
@@ -227,46 +227,46 @@ fn refusals(side: &mut Side) {
         &[("Origin", "http://a.example")],
         &[("Authorization", "nonsense")],
     ] {
-        ask_with(side, "POST", "/v3/kv/range", headers, r#"{"key":"Zm9v"}"#);
+        send(session, "POST", "/v3/kv/range", headers, r#"{"key":"Zm9v"}"#);
     }
     for path in ["/v3/kv/range", "/version", "/nothing"] {
-        ask_with(side, "OPTIONS", path, &[("Origin", "http://a.example")], "");
+        send(session, "OPTIONS", path, &[("Origin", "http://a.example")], "");
     }
     let large = format!(r#"{{"key":"Zm9v","value":"{}"}}"#, "AAAA".repeat(800_000));
-    let reply = web::post(&side.address, "/v3/kv/put", &large);
-    side.write("a put of 2.4 MB".into(), laid_out(&reply.body), &[]);
+    let reply = web::post(&session.address, "/v3/kv/put", &large);
+    session.record_text("a put of 2.4 MB".into(), normalize_json(&reply.body), &[]);
     let large = format!(r#"{{"key":"Zm9v","value":"{}"}}"#, "AAAA".repeat(400_000));
-    let reply = web::post(&side.address, "/v3/kv/put", &large);
-    side.write("a put of 1.2 MB".into(), laid_out(&reply.body), &[]);
-    let reply = web::post(&side.address, "/v3/kv/range", r#"{"key":"Zm9v"}"#);
-    side.write("a get of 1.2 MB".into(), format!("{} {}", reply.status, reply.json()), &[]);
+    let reply = web::post(&session.address, "/v3/kv/put", &large);
+    session.record_text("a put of 1.2 MB".into(), normalize_json(&reply.body), &[]);
+    let reply = web::post(&session.address, "/v3/kv/range", r#"{"key":"Zm9v"}"#);
+    session.record_text("a get of 1.2 MB".into(), format!("{} {}", reply.status, reply.json()), &[]);
 }
 
-fn streams(side: &mut Side) {
+fn streams(session: &mut ScriptSession) {
     let watch = r#"{"create_request":{"key":"dw==","prev_kv":true,"watch_id":"5"}}
                    {"createRequest":{"key":"dw==","filters":["NOPUT"]}}{"progress_request":{}}"#;
-    let mut lines = web::open(&side.address, "POST", "/v3/watch", &[], watch);
-    side.write("watch".into(), lines.head.shown(), &[]);
-    let shown = |lines: Vec<String>| lines.iter().map(|line| laid_out(line)).collect::<Vec<_>>().join("\n");
+    let mut lines = web::open(&session.address, "POST", "/v3/watch", &[], watch);
+    session.record_text("watch".into(), lines.head.summary(), &[]);
+    let shown = |lines: Vec<String>| lines.iter().map(|line| normalize_json(line)).collect::<Vec<_>>().join("\n");
     // Sort the responses, because Go etcd does not order progress responses relative to creation responses.
-    let mut created: Vec<_> = lines.lines(3).iter().map(|line| laid_out(line)).collect();
+    let mut created: Vec<_> = lines.lines(3).iter().map(|line| normalize_json(line)).collect();
     created.sort();
-    side.write("created".into(), created.join("\n"), &[]);
-    ask(side, "/v3/kv/put", r#"{"key":"dw==","value":"PD4m"}"#);
-    side.write("put".into(), shown(lines.lines(1)), &[]);
-    ask(side, "/v3/kv/deleterange", r#"{"key":"dw=="}"#);
+    session.record_text("created".into(), created.join("\n"), &[]);
+    post(session, "/v3/kv/put", r#"{"key":"dw==","value":"PD4m"}"#);
+    session.record_text("put".into(), shown(lines.lines(1)), &[]);
+    post(session, "/v3/kv/deleterange", r#"{"key":"dw=="}"#);
     let mut both = lines.lines(2);
     both.sort();
-    side.write("deleted".into(), shown(both), &[]);
-    lines.hang_up();
+    session.record_text("deleted".into(), shown(both), &[]);
+    lines.close();
     let mut raw =
-        web::open(&side.address, "POST", "/v3/watch", &[], r#"{"create_request":{"key":"AA==","start_revision":"1"}}"#);
-    side.write("compacted".into(), shown(raw.lines(2)), &[]);
-    raw.hang_up();
+        web::open(&session.address, "POST", "/v3/watch", &[], r#"{"create_request":{"key":"AA==","start_revision":"1"}}"#);
+    session.record_text("compacted".into(), shown(raw.lines(2)), &[]);
+    raw.close();
 }
 
 /// Exercises user management and tokens through the JSON gateway, including requests without a valid token.
-pub async fn authentication(side: &mut Side) {
+pub async fn authentication(session: &mut ScriptSession) {
     for (path, body) in [
         ("/v3/auth/status", "{}"),
         ("/v3/auth/role/add", r#"{"name":"root"}"#),
@@ -300,24 +300,24 @@ pub async fn authentication(side: &mut Side) {
     .into_iter()
     .filter(|(path, _)| *path != "/v3/watch")
     {
-        ask(side, path, body);
+        post(session, path, body);
     }
-    let login = |side: &Side, name: &str, password: &str| {
+    let login = |session: &ScriptSession, name: &str, password: &str| {
         let body = format!(r#"{{"name":"{name}","password":"{password}"}}"#);
-        let reply = web::post(&side.address, "/v3/auth/authenticate", &body);
+        let reply = web::post(&session.address, "/v3/auth/authenticate", &body);
         reply.json()["token"].as_str().expect("Authenticate should return a token").to_owned()
     };
-    let alice = login(side, "alice", "alice");
-    let root = login(side, "root", "secret");
+    let alice = login(session, "alice", "alice");
+    let root = login(session, "root", "secret");
     let bearer = format!("Bearer {alice}");
     for token in [alice.as_str(), &bearer, "nonsense", ""] {
         let headers: &[(&str, &str)] = if token.is_empty() { &[] } else { &[("Authorization", token)] };
-        ask_with(side, "POST", "/v3/kv/range", headers, r#"{"key":"Zm9v"}"#);
-        ask_with(side, "POST", "/v3/kv/put", headers, r#"{"key":"Zm9v"}"#);
-        ask_with(side, "POST", "/v3/auth/user/list", headers, "{}");
+        send(session, "POST", "/v3/kv/range", headers, r#"{"key":"Zm9v"}"#);
+        send(session, "POST", "/v3/kv/put", headers, r#"{"key":"Zm9v"}"#);
+        send(session, "POST", "/v3/auth/user/list", headers, "{}");
     }
     let metadata = [("Grpc-Metadata-Token", alice.as_str())];
-    let reply = web::send(&side.address, "POST", "/v3/kv/range", &metadata, r#"{"key":"Zm9v"}"#);
-    side.write("a token as metadata".into(), reply.status.to_string(), &[]);
-    ask_with(side, "POST", "/v3/auth/disable", &[("Authorization", &root)], "{}");
+    let reply = web::send(&session.address, "POST", "/v3/kv/range", &metadata, r#"{"key":"Zm9v"}"#);
+    session.record_text("a token as metadata".into(), reply.status.to_string(), &[]);
+    send(session, "POST", "/v3/auth/disable", &[("Authorization", &root)], "{}");
 }

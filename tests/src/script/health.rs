@@ -1,10 +1,10 @@
 //! Scripts for the plain HTTP endpoints: health probes, `/version`, and the host and CORS checks.
 
-use crate::record::Side;
+use crate::record::ScriptSession;
 use crate::web;
 
-fn ask(side: &mut Side, method: &str, path: &str, headers: &[(&str, &str)]) {
-    let mut reply = web::send(&side.address, method, path, headers, "");
+fn send(session: &mut ScriptSession, method: &str, path: &str, headers: &[(&str, &str)]) {
+    let mut reply = web::send(&session.address, method, path, headers, "");
     // Sort the lines, because Go etcd runs the `/livez` and `/readyz` checks in an unspecified order.
     if path.contains("z") {
         let mut lines: Vec<_> = reply.body.lines().collect();
@@ -15,7 +15,7 @@ fn ask(side: &mut Side, method: &str, path: &str, headers: &[(&str, &str)]) {
     if path.starts_with("/v3") {
         reply.body = reply.body.replace(", ", ",").replace(": ", ":");
     }
-    side.write(format!("{method} {path} {headers:?}"), reply.shown(), &[]);
+    session.record_text(format!("{method} {path} {headers:?}"), reply.summary(), &[]);
 }
 
 const PATHS: [&str; 24] = [
@@ -46,47 +46,47 @@ const PATHS: [&str; 24] = [
 ];
 
 /// Requests all health and version endpoints, first without alarms and then with each alarm active.
-pub async fn talk(side: &mut Side) {
+pub async fn run(session: &mut ScriptSession) {
     for path in PATHS {
-        ask(side, "GET", path, &[]);
+        send(session, "GET", path, &[]);
     }
     for method in ["POST", "HEAD", "PUT", "OPTIONS", "DELETE"] {
         for path in ["/health", "/livez", "/readyz/non_learner", "/version", "/debug/vars", "/nothing"] {
-            ask(side, method, path, &[]);
+            send(session, method, path, &[]);
         }
     }
     for alarm in ["NOSPACE", "CORRUPT"] {
-        let raise = |action: &str| format!(r#"{{"action":"{action}","alarm":"{alarm}","memberID":"5"}}"#);
-        web::post(&side.address, "/v3/maintenance/alarm", &raise("ACTIVATE"));
+        let alarm_request = |action: &str| format!(r#"{{"action":"{action}","alarm":"{alarm}","memberID":"5"}}"#);
+        web::post(&session.address, "/v3/maintenance/alarm", &alarm_request("ACTIVATE"));
         for path in PATHS {
-            ask(side, "GET", path, &[]);
+            send(session, "GET", path, &[]);
         }
-        web::post(&side.address, "/v3/maintenance/alarm", &raise("DEACTIVATE"));
-        ask(side, "GET", "/health", &[]);
+        web::post(&session.address, "/v3/maintenance/alarm", &alarm_request("DEACTIVATE"));
+        send(session, "GET", "/health", &[]);
     }
 }
 
 /// Sends requests with allowed and disallowed `Host` and `Origin` headers.
-pub async fn access(side: &mut Side) {
+pub async fn access(session: &mut ScriptSession) {
     for host in ["good.example", "good.example:2379", "evil.example", "evil.example:80", "[::1]:2379", "GOOD.example"] {
         for path in ["/health", "/version", "/v3/kv/range", "/nothing"] {
-            ask(side, "GET", path, &[("Host", host)]);
+            send(session, "GET", path, &[("Host", host)]);
         }
     }
     for origin in ["http://good.example:8000", "http://good.example", "http://evil.example:8000", ""] {
         let headers = [("Host", "good.example"), ("Origin", origin)];
         for method in ["GET", "OPTIONS", "POST"] {
-            ask(side, method, "/version", &headers);
-            ask(side, method, "/v3/kv/range", &headers);
+            send(session, method, "/version", &headers);
+            send(session, method, "/v3/kv/range", &headers);
         }
     }
 }
 
 /// Requests gateway, health and version paths from a server whose JSON gateway is disabled.
-pub async fn talk_without_gateway(side: &mut Side) {
+pub async fn run_without_gateway(session: &mut ScriptSession) {
     for path in ["/v3/kv/range", "/v3/watch", "/v3beta/kv/range", "/health", "/version"] {
         for method in ["GET", "POST", "OPTIONS"] {
-            ask(side, method, path, &[]);
+            send(session, method, path, &[]);
         }
     }
 }

@@ -10,15 +10,15 @@ use pb::range_request::SortTarget;
 use pb::request_op::Request;
 
 /// Adjusts a Range request so that it does not trigger known bugs in Go etcd version `oldest`.
-pub fn leave_out_of_range(request: &mut pb::RangeRequest, oldest: &str) {
+pub fn sanitize_range(request: &mut pb::RangeRequest, oldest: &str) {
     if oldest < "3.6" && SortTarget::try_from(request.sort_target).is_err() {
         request.sort_target = 0;
     }
 }
 
 /// Adjusts a Txn request so that it does not trigger known bugs in Go etcd version `oldest`.
-pub fn leave_out_of_txn(request: &mut pb::TxnRequest, oldest: &str) {
-    leave_out_of_ranges(request, oldest);
+pub fn sanitize_txn(request: &mut pb::TxnRequest, oldest: &str) {
+    sanitize_nested_ranges(request, oldest);
     for op in request.success.iter_mut().chain(&mut request.failure) {
         if let (Some(Request::RequestRange(range)), true) = (&mut op.request, oldest < "3.7") {
             range.revision = 0;
@@ -26,11 +26,11 @@ pub fn leave_out_of_txn(request: &mut pb::TxnRequest, oldest: &str) {
     }
 }
 
-fn leave_out_of_ranges(request: &mut pb::TxnRequest, oldest: &str) {
+fn sanitize_nested_ranges(request: &mut pb::TxnRequest, oldest: &str) {
     for op in request.success.iter_mut().chain(&mut request.failure) {
         match &mut op.request {
-            Some(Request::RequestRange(range)) => leave_out_of_range(range, oldest),
-            Some(Request::RequestTxn(nested)) => leave_out_of_ranges(nested, oldest),
+            Some(Request::RequestRange(range)) => sanitize_range(range, oldest),
+            Some(Request::RequestTxn(nested)) => sanitize_nested_ranges(nested, oldest),
             _ => {}
         }
     }

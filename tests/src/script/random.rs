@@ -3,8 +3,8 @@
 //! Requests that trigger bugs in old Go etcd versions are avoided. See [`known_bugs`].
 
 use super::{compact, delete, hash_kv, known_bugs, put, range, txn};
-use crate::ask::{self, Op};
-use crate::record::Side;
+use crate::request::{self, Op};
+use crate::record::ScriptSession;
 use crate::rng::Rng;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -17,60 +17,60 @@ pub const LEASES: i64 = 5;
 const ENDS: [&str; 8] = ["", "\0", "b", "b0", "c", "zz", "a", "zzz"];
 
 /// Sends `count` requests generated from `seed`. `oldest` is the minor version of the oldest member in the cluster.
-pub async fn talk(side: &mut Side, seed: u64, count: u64, oldest: &str) {
+pub async fn run(session: &mut ScriptSession, seed: u64, count: u64, oldest: &str) {
     let mut rng = Rng::new(seed);
     // Track the store revision, so that generated revisions fall near the valid range.
-    let mut now = 1;
+    let mut current_rev = 1;
     for _ in 0..count {
         match rng.below(100) {
             0..25 => {
-                let request = a_put(&mut rng);
-                put(side, request).await;
+                let request = random_put(&mut rng);
+                put(session, request).await;
             }
             25..35 => {
-                let request = a_delete(&mut rng);
-                delete(side, request).await;
+                let request = random_delete(&mut rng);
+                delete(session, request).await;
             }
             35..60 => {
-                let mut request = a_range(&mut rng, now);
-                known_bugs::leave_out_of_range(&mut request, oldest);
-                range(side, request).await;
+                let mut request = random_range(&mut rng, current_rev);
+                known_bugs::sanitize_range(&mut request, oldest);
+                range(session, request).await;
             }
             60..85 => {
-                let mut request = a_txn(&mut rng, now, 2);
-                if deletes(&request) {
-                    defuse(&mut request);
+                let mut request = random_txn(&mut rng, current_rev, 2);
+                if contains_delete(&request) {
+                    clear_ignore_flags(&mut request);
                 }
-                known_bugs::leave_out_of_txn(&mut request, oldest);
-                txn(side, request).await;
+                known_bugs::sanitize_txn(&mut request, oldest);
+                txn(session, request).await;
             }
-            85..88 => compact(side, now - i64::try_from(rng.below(12)).unwrap_or(0)).await,
-            88..92 => hash_kv(side, now - i64::try_from(rng.below(6)).unwrap_or(0)).await,
+            85..88 => compact(session, current_rev - i64::try_from(rng.below(12)).unwrap_or(0)).await,
+            88..92 => hash_kv(session, current_rev - i64::try_from(rng.below(6)).unwrap_or(0)).await,
             92..96 => {
                 let _: Result<pb::LeaseGrantResponse, Status> =
-                    side.ask(ask::GRANT, ask::grant(lease(&mut rng), 500)).await;
+                    session.call(request::GRANT, request::grant(lease(&mut rng), 500)).await;
             }
             96..98 => {
                 let request = pb::LeaseRevokeRequest { id: lease(&mut rng) };
-                let _: Result<pb::LeaseRevokeResponse, Status> = side.ask(ask::REVOKE, request).await;
+                let _: Result<pb::LeaseRevokeResponse, Status> = session.call(request::REVOKE, request).await;
             }
             _ => {
                 let request = pb::LeaseTimeToLiveRequest { id: lease(&mut rng), keys: true };
-                let answer: Result<pb::LeaseTimeToLiveResponse, Status> =
-                    side.wire.unary(ask::TIME_TO_LIVE, &request).await;
-                let answer = answer.map(|mut a| {
+                let response: Result<pb::LeaseTimeToLiveResponse, Status> =
+                    session.wire.unary(request::TIME_TO_LIVE, &request).await;
+                let response = response.map(|mut a| {
                     a.keys.sort();
                     a.ttl = a.ttl.signum();
                     a
                 });
-                side.note(format_args!("{request:?}"), &answer, &[]);
+                session.record(format_args!("{request:?}"), &response, &[]);
             }
         }
-        let newest: Result<pb::RangeResponse, Status> = side.wire.unary(ask::RANGE, &ask::get("a")).await;
-        now = newest.ok().and_then(|r| r.header).map_or(now, |h| h.revision);
+        let newest: Result<pb::RangeResponse, Status> = session.wire.unary(request::RANGE, &request::get("a")).await;
+        current_rev = newest.ok().and_then(|r| r.header).map_or(current_rev, |h| h.revision);
     }
-    hash_kv(side, 0).await;
-    range(side, ask::everything()).await;
+    hash_kv(session, 0).await;
+    range(session, request::all_keys()).await;
 }
 
 fn key(rng: &mut Rng) -> Bytes {
@@ -85,15 +85,15 @@ fn lease(rng: &mut Rng) -> i64 {
     i64::try_from(1 + rng.below(LEASES.unsigned_abs())).unwrap_or(1)
 }
 
-fn number(rng: &mut Rng, now: i64) -> i64 {
+fn number(rng: &mut Rng, current_rev: i64) -> i64 {
     match rng.below(6) {
         0 => *rng.pick(&[-2, -1, 0, i64::MAX, i64::MIN]),
-        1 => now + 1,
-        _ => i64::try_from(rng.below(now.unsigned_abs() + 2)).unwrap_or(0),
+        1 => current_rev + 1,
+        _ => i64::try_from(rng.below(current_rev.unsigned_abs() + 2)).unwrap_or(0),
     }
 }
 
-fn a_put(rng: &mut Rng) -> pb::PutRequest {
+fn random_put(rng: &mut Rng) -> pb::PutRequest {
     let len = rng.below(6);
     let mut request = pb::PutRequest {
         key: key(rng),
@@ -109,17 +109,17 @@ fn a_put(rng: &mut Rng) -> pb::PutRequest {
     request
 }
 
-fn a_delete(rng: &mut Rng) -> pb::DeleteRangeRequest {
+fn random_delete(rng: &mut Rng) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: key(rng), range_end: end(rng), prev_kv: rng.one_in(2) }
 }
 
-fn a_range(rng: &mut Rng, now: i64) -> pb::RangeRequest {
-    let sometimes = |rng: &mut Rng| if rng.one_in(5) { number(rng, now) } else { 0 };
+fn random_range(rng: &mut Rng, current_rev: i64) -> pb::RangeRequest {
+    let sometimes = |rng: &mut Rng| if rng.one_in(5) { number(rng, current_rev) } else { 0 };
     pb::RangeRequest {
         key: key(rng),
         range_end: end(rng),
         limit: if rng.one_in(3) { number(rng, 3) } else { 0 },
-        revision: if rng.one_in(3) { number(rng, now) } else { 0 },
+        revision: if rng.one_in(3) { number(rng, current_rev) } else { 0 },
         sort_order: if rng.one_in(3) { i32::try_from(rng.below(4)).unwrap_or(0) } else { 0 },
         sort_target: if rng.one_in(3) { i32::try_from(rng.below(6)).unwrap_or(0) } else { 0 },
         serializable: rng.one_in(3),
@@ -132,11 +132,11 @@ fn a_range(rng: &mut Rng, now: i64) -> pb::RangeRequest {
     }
 }
 
-fn a_compare(rng: &mut Rng, now: i64) -> pb::Compare {
-    let with = match rng.below(6) {
+fn random_compare(rng: &mut Rng, current_rev: i64) -> pb::Compare {
+    let operand = match rng.below(6) {
         0 => Some(TargetUnion::Version(number(rng, 3))),
-        1 => Some(TargetUnion::CreateRevision(number(rng, now))),
-        2 => Some(TargetUnion::ModRevision(number(rng, now))),
+        1 => Some(TargetUnion::CreateRevision(number(rng, current_rev))),
+        2 => Some(TargetUnion::ModRevision(number(rng, current_rev))),
         3 => {
             let len = rng.below(3);
             Some(TargetUnion::Value(rng.letters(len).into()))
@@ -149,44 +149,44 @@ fn a_compare(rng: &mut Rng, now: i64) -> pb::Compare {
         target: i32::try_from(rng.below(6)).unwrap_or(0),
         key: key(rng),
         range_end: end(rng),
-        target_union: with,
+        target_union: operand,
     }
 }
 
-fn a_txn(rng: &mut Rng, now: i64, depth: u64) -> pb::TxnRequest {
-    let compares = (0..rng.below(3)).map(|_| a_compare(rng, now)).collect();
-    let success = some_ops(rng, now, depth);
-    let failure = some_ops(rng, now, depth);
-    ask::txn(compares, success, failure)
+fn random_txn(rng: &mut Rng, current_rev: i64, depth: u64) -> pb::TxnRequest {
+    let compares = (0..rng.below(3)).map(|_| random_compare(rng, current_rev)).collect();
+    let success = random_ops(rng, current_rev, depth);
+    let failure = random_ops(rng, current_rev, depth);
+    request::txn(compares, success, failure)
 }
 
 /// Clears `ignore_value` and `ignore_lease` on all puts. Go etcd panics when a transaction deletes a key and then puts it with either flag, whereas oxetcd returns an error (docs/COMPAT.md).
-fn defuse(request: &mut pb::TxnRequest) {
+fn clear_ignore_flags(request: &mut pb::TxnRequest) {
     for op in request.success.iter_mut().chain(&mut request.failure) {
         match &mut op.request {
             Some(pb::request_op::Request::RequestPut(put)) => (put.ignore_value, put.ignore_lease) = (false, false),
-            Some(pb::request_op::Request::RequestTxn(nested)) => defuse(nested),
+            Some(pb::request_op::Request::RequestTxn(nested)) => clear_ignore_flags(nested),
             _ => {}
         }
     }
 }
 
-fn deletes(request: &pb::TxnRequest) -> bool {
+fn contains_delete(request: &pb::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|op| match &op.request {
         Some(pb::request_op::Request::RequestDeleteRange(_)) => true,
-        Some(pb::request_op::Request::RequestTxn(nested)) => deletes(nested),
+        Some(pb::request_op::Request::RequestTxn(nested)) => contains_delete(nested),
         _ => false,
     })
 }
 
-fn some_ops(rng: &mut Rng, now: i64, depth: u64) -> Vec<pb::RequestOp> {
+fn random_ops(rng: &mut Rng, current_rev: i64, depth: u64) -> Vec<pb::RequestOp> {
     (0..rng.below(4))
         .map(|_| match rng.below(8) {
-            0..3 => a_put(rng).op(),
-            3 => a_delete(rng).op(),
-            4..7 => a_range(rng, now).op(),
-            _ if depth > 0 => a_txn(rng, now, depth - 1).op(),
-            _ => a_put(rng).op(),
+            0..3 => random_put(rng).op(),
+            3 => random_delete(rng).op(),
+            4..7 => random_range(rng, current_rev).op(),
+            _ if depth > 0 => random_txn(rng, current_rev, depth - 1).op(),
+            _ => random_put(rng).op(),
         })
         .collect()
 }

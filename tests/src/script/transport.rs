@@ -1,8 +1,8 @@
 //! Script that exercises the HTTP layer under gRPC: content types, encodings, deadlines and HTTP/1.1.
 
-use crate::ask;
+use crate::request;
 use crate::http;
-use crate::record::Side;
+use crate::record::ScriptSession;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 
@@ -10,8 +10,8 @@ const GRPC: (&str, &str) = ("content-type", "application/grpc");
 const TE: (&str, &str) = ("te", "trailers");
 
 /// Runs the HTTP transport script.
-pub async fn talk(side: &mut Side) {
-    let get = frame(0, &ask::get("a").encode_to_vec());
+pub async fn run(session: &mut ScriptSession) {
+    let get = frame(0, &request::get("a").encode_to_vec());
     let long = "9".repeat(9);
     for headers in [
         vec![GRPC, TE],
@@ -30,15 +30,15 @@ pub async fn talk(side: &mut Side) {
         vec![GRPC, TE, ("grpc-timeout", "5Q")],
         vec![GRPC, TE, ("grpc-timeout", &long)],
     ] {
-        post(side, ask::RANGE, &headers, get.clone()).await;
+        post(session, request::RANGE, &headers, get.clone()).await;
     }
-    post(side, ask::RANGE, &[GRPC, TE], frame(1, &ask::get("a").encode_to_vec())).await;
-    post(side, ask::RANGE, &[GRPC, TE], Bytes::new()).await;
-    post(side, ask::RANGE, &[GRPC, TE], get.slice(..3)).await;
-    post(side, ask::RANGE, &[GRPC, TE, ("client-api-version", "3.6")], get.clone()).await;
+    post(session, request::RANGE, &[GRPC, TE], frame(1, &request::get("a").encode_to_vec())).await;
+    post(session, request::RANGE, &[GRPC, TE], Bytes::new()).await;
+    post(session, request::RANGE, &[GRPC, TE], get.slice(..3)).await;
+    post(session, request::RANGE, &[GRPC, TE, ("client-api-version", "3.6")], get.clone()).await;
     for path in ["/version", "/nothing", "/v2/keys"] {
-        let (status, body) = http::get(&side.address, path);
-        side.write(format!("GET {path}"), format!("{status}\n{body}"), &[]);
+        let (status, body) = http::get(&session.address, path);
+        session.record_text(format!("GET {path}"), format!("{status}\n{body}"), &[]);
     }
 }
 
@@ -50,7 +50,7 @@ fn frame(flag: u8, message: &[u8]) -> Bytes {
     frame.freeze()
 }
 
-async fn post(side: &mut Side, path: &str, headers: &[(&str, &str)], body: Bytes) {
-    let answer = http::post(&side.address, path, headers, body.clone()).await;
-    side.write(format!("POST {path} {headers:?} {} bytes", body.len()), format!("{answer:#?}"), &[]);
+async fn post(session: &mut ScriptSession, path: &str, headers: &[(&str, &str)], body: Bytes) {
+    let response = http::post(&session.address, path, headers, body.clone()).await;
+    session.record_text(format!("POST {path} {headers:?} {} bytes", body.len()), format!("{response:#?}"), &[]);
 }

@@ -1,6 +1,6 @@
 //! Parses a tool's help output and checks that the test tables cover all of its commands and flags.
 
-use crate::table::{Line, Scene};
+use crate::table::{Line, Scenario};
 use oxetcd_tests::process::stdout_of;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -11,7 +11,7 @@ use std::process::Command;
 pub struct Flag {
     pub name: String,
     pub short: Option<String>,
-    pub takes: Option<String>,
+    pub value_type: Option<String>,
 }
 
 /// Maps each command path, such as `member add`, to its non-global flags.
@@ -20,12 +20,12 @@ pub type Commands = BTreeMap<String, BTreeSet<Flag>>;
 /// Collects all commands of a tool by walking its help pages.
 pub fn commands(program: &Path) -> Commands {
     let mut all = Commands::new();
-    let mut left = vec![String::new()];
-    while let Some(path) = left.pop() {
+    let mut remaining = vec![String::new()];
+    while let Some(path) = remaining.pop() {
         let page = stdout_of(Command::new(program).args(path.split_whitespace()).arg("--help"));
-        let names = names(&page);
+        let names = subcommands(&page);
         // Record only leaf commands, because a command with subcommands has no action of its own.
-        left.extend(names.iter().map(|name| format!("{path} {name}").trim().to_owned()));
+        remaining.extend(names.iter().map(|name| format!("{path} {name}").trim().to_owned()));
         if names.is_empty() {
             all.insert(path, flags(&page));
         }
@@ -34,10 +34,10 @@ pub fn commands(program: &Path) -> Commands {
 }
 
 /// Returns the subcommands listed on a help page. etcdctl's top-level page groups them; other pages list them under `Available Commands:`.
-fn names(page: &str) -> Vec<String> {
+fn subcommands(page: &str) -> Vec<String> {
     let usage = page.lines().skip_while(|line| !line.starts_with("Usage:"));
-    let is_head = |line: &str| line == "Available Commands:" || line == "Key-value commands";
-    let listed = usage.skip_while(|line| !is_head(line)).take_while(|line| *line != "Flags:");
+    let is_heading = |line: &str| line == "Available Commands:" || line == "Key-value commands";
+    let listed = usage.skip_while(|line| !is_heading(line)).take_while(|line| *line != "Flags:");
     let entries = listed.filter_map(|line| line.strip_prefix("  ")).filter(|line| !line.starts_with([' ', '-']));
     let names = entries.filter_map(|line| line.split_once(' ').map(|(name, _)| name.to_owned()));
     names.filter(|name| name != "help").collect()
@@ -53,19 +53,19 @@ pub fn flags(page: &str) -> BTreeSet<Flag> {
             _ => (None, entry.strip_prefix("--")?),
         };
         let mut words = entry.split("  ").next()?.split(' ');
-        Some(Flag { name: format!("--{}", words.next()?), short, takes: words.next().map(str::to_owned) })
+        Some(Flag { name: format!("--{}", words.next()?), short, value_type: words.next().map(str::to_owned) })
     };
     own.filter_map(flag).filter(|flag| flag.name != "--help").collect()
 }
 
 /// Removes descriptions and examples from a help page, keeping names, value types and defaults.
-pub fn shape(page: &str) -> String {
+pub fn strip_descriptions(page: &str) -> String {
     let line = |line: &str| {
         let indented = line.starts_with("  ") && !line.starts_with("  etcd");
         let entry = line.trim_start();
         match entry.split_once("  ").or_else(|| entry.split_once(' ').filter(|_| !entry.starts_with('-'))) {
-            Some((name, said)) if indented => {
-                let default = said.rfind(" (default ").map_or("", |at| &said[at..]);
+            Some((name, description)) if indented => {
+                let default = description.rfind(" (default ").map_or("", |at| &description[at..]);
                 format!("{name}{default}")
             }
             _ => line.to_owned(),
@@ -76,44 +76,44 @@ pub fn shape(page: &str) -> String {
     let head = page.lines().take_while(|line| !line.starts_with("Usage:")).filter(|line| !is_prose(line));
     let usage = page.lines().skip_while(|line| !line.starts_with("Usage:")).take_while(|line| *line != "Examples:");
     let is_list = |line: &str| line == "Flags:" || line == "Available Commands:";
-    let behind = page.lines().skip_while(|line| *line != "Examples:").skip_while(|line| !is_list(line));
-    head.chain(usage).chain(behind).map(line).collect::<Vec<_>>().join("\n")
+    let after_examples = page.lines().skip_while(|line| *line != "Examples:").skip_while(|line| !is_list(line));
+    head.chain(usage).chain(after_examples).map(line).collect::<Vec<_>>().join("\n")
 }
 
 /// Returns the commands and flags that no test scenario uses.
-pub fn left_out(commands: &Commands, global: &BTreeSet<Flag>, scenes: &[Scene]) -> BTreeSet<String> {
-    let mut left: BTreeSet<String> = commands.keys().cloned().collect();
-    left.extend(commands.iter().flat_map(|(path, flags)| flags.iter().map(move |f| format!("{path} {}", f.name))));
-    left.extend(global.iter().map(|flag| flag.name.clone()));
-    let lines = scenes.iter().flat_map(|scene| &scene.lines).filter(|line| !line.marks.makes_ready);
+pub fn untested_commands_and_flags(commands: &Commands, global: &BTreeSet<Flag>, scenarios: &[Scenario]) -> BTreeSet<String> {
+    let mut remaining: BTreeSet<String> = commands.keys().cloned().collect();
+    remaining.extend(commands.iter().flat_map(|(path, flags)| flags.iter().map(move |f| format!("{path} {}", f.name))));
+    remaining.extend(global.iter().map(|flag| flag.name.clone()));
+    let lines = scenarios.iter().flat_map(|scenario| &scenario.lines).filter(|line| !line.marks.is_setup);
     for line in lines {
-        let path = path(line, commands, global);
-        left.remove(&path);
-        for flag in commands.get(&path).into_iter().flatten().filter(|flag| names_flag(line, flag)) {
-            left.remove(&format!("{path} {}", flag.name));
+        let path = command_path(line, commands, global);
+        remaining.remove(&path);
+        for flag in commands.get(&path).into_iter().flatten().filter(|flag| uses_flag(line, flag)) {
+            remaining.remove(&format!("{path} {}", flag.name));
         }
-        for flag in global.iter().filter(|flag| names_flag(line, flag)) {
-            left.remove(&flag.name);
+        for flag in global.iter().filter(|flag| uses_flag(line, flag)) {
+            remaining.remove(&flag.name);
         }
     }
-    left
+    remaining
 }
 
 /// Returns the full path of the command that `line` invokes, such as `member add`.
-fn path(line: &Line, commands: &Commands, global: &BTreeSet<Flag>) -> String {
+fn command_path(line: &Line, commands: &Commands, global: &BTreeSet<Flag>) -> String {
     let mut path = String::new();
     let mut words = line.words.iter();
     while let Some(word) = words.next() {
         if word.starts_with('-') {
-            let takes = |flag: &Flag| flag.takes.is_some() && (*word == flag.name || Some(word) == flag.short.as_ref());
-            if global.iter().any(takes) {
+            let takes_value = |flag: &Flag| flag.value_type.is_some() && (*word == flag.name || Some(word) == flag.short.as_ref());
+            if global.iter().any(takes_value) {
                 words.next();
             }
             continue;
         }
         let longer = format!("{path} {word}").trim().to_owned();
-        let leads_on = commands.keys().any(|known| *known == longer || known.starts_with(&format!("{longer} ")));
-        if !leads_on {
+        let is_command = commands.keys().any(|known| *known == longer || known.starts_with(&format!("{longer} ")));
+        if !is_command {
             break;
         }
         path = longer;
@@ -121,15 +121,15 @@ fn path(line: &Line, commands: &Commands, global: &BTreeSet<Flag>) -> String {
     path
 }
 
-fn names_flag(line: &Line, flag: &Flag) -> bool {
+fn uses_flag(line: &Line, flag: &Flag) -> bool {
     let words = line.words.iter().take_while(|word| *word != "--");
     let mut names = words.map(|word| word.split('=').next().unwrap_or(word));
     names.any(|name| name == flag.name || Some(name) == flag.short.as_deref())
 }
 
 /// Returns the `ETCDCTL_*` environment variables of global flags that no test scenario sets.
-pub fn variables_left_out(global: &BTreeSet<Flag>, scenes: &[Scene]) -> BTreeSet<String> {
+pub fn untested_env_vars(global: &BTreeSet<Flag>, scenarios: &[Scenario]) -> BTreeSet<String> {
     let variable = |flag: &Flag| format!("ETCDCTL_{}", flag.name[2..].to_uppercase().replace('-', "_"));
-    let lines = || scenes.iter().flat_map(|scene| &scene.lines);
+    let lines = || scenarios.iter().flat_map(|scenario| &scenario.lines);
     global.iter().map(variable).filter(|name| !lines().any(|line| line.variable(name).is_some())).collect()
 }

@@ -3,24 +3,24 @@
 //! The two tools' servers use the same name, cluster token and advertised URLs, so their IDs are equal. Each command runs with one output format, chosen round-robin. Set `OXETCD_FORMATS=all` to run each with every format.
 
 mod help;
-mod play;
+mod runner;
 mod table;
 #[path = "../tools/mod.rs"]
 mod tools;
 
-use help::{commands, flags, left_out, variables_left_out};
-use oxetcd_tests::places::{Reference, our_etcd, read_source};
+use help::{commands, flags, untested_commands_and_flags, untested_env_vars};
+use oxetcd_tests::paths::{Reference, oxetcd_binary, read_source};
 use oxetcd_tests::process::{Launch, Server, free_ports, stdout_of};
 use oxetcd_tests::temp::{TempDir, copy_dir};
-use play::{Answer, Side};
+use runner::{CommandOutput, Runner};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
-use table::{FORMATS, Line, Scene, scenes};
-use tools::{ask, our_etcdctl, our_etcdutl, words};
+use table::{FORMATS, Line, Scenario, load_scenarios};
+use tools::{run_tool, our_etcdctl, our_etcdutl, split_args};
 
 /// Number of retries when the two tools' outputs differ against a shared server, whose state may change between the two runs.
-const REPEATS: usize = 3;
+const RETRIES: usize = 3;
 
 /// Returns the number of output formats to run each command with.
 fn rounds() -> usize {
@@ -35,34 +35,34 @@ fn rounds() -> usize {
 #[derive(Default)]
 struct Tally {
     equal: usize,
-    differ_on_purpose: usize,
-    faults: Vec<String>,
+    expected_differences: usize,
+    mismatches: Vec<String>,
 }
 
 impl Tally {
-    fn judge(&mut self, scene: &Scene, line: &Line, round: usize, theirs: &Answer, ours: &Answer) {
-        match (&line.marks.differs, theirs == ours) {
+    fn record(&mut self, scenario: &Scenario, line: &Line, round: usize, go_result: &CommandOutput, ours: &CommandOutput) {
+        match (&line.marks.differs, go_result == ours) {
             (None, true) => self.equal += 1,
-            (Some(_), false) => self.differ_on_purpose += 1,
+            (Some(_), false) => self.expected_differences += 1,
             (None, false) => {
-                let typed = line.typed(round).join(" ");
-                let (typed, input) = (format!("[{}] {} ({typed})", scene.name, line.text), &line.input);
-                self.faults.push(format!("{typed} < {input:?}\n== Go ==\n{theirs:?}== ours ==\n{ours:?}"));
+                let command = line.args(round).join(" ");
+                let (command, input) = (format!("[{}] {} ({command})", scenario.name, line.text), &line.input);
+                self.mismatches.push(format!("{command} < {input:?}\n== Go ==\n{go_result:?}== ours ==\n{ours:?}"));
             }
-            (Some(row), true) => self.faults.push(format!("[{}] {}: outputs match, but the line is marked as a known difference: {row}", scene.name, line.text)),
+            (Some(row), true) => self.mismatches.push(format!("[{}] {}: outputs match, but the line is marked as a known difference: {row}", scenario.name, line.text)),
         }
     }
 
-    fn end(self, what: &str) {
-        println!("{what}: {} equal, {} different on purpose", self.equal, self.differ_on_purpose);
-        let (count, faults) = (self.faults.len(), self.faults.join("\n\n"));
-        assert!(count == 0, "{count} command lines differ:\n{faults}");
+    fn finish(self, name: &str) {
+        println!("{name}: {} equal, {} different on purpose", self.equal, self.expected_differences);
+        let (count, mismatches) = (self.mismatches.len(), self.mismatches.join("\n\n"));
+        assert!(count == 0, "{count} command lines differ:\n{mismatches}");
     }
 }
 
 /// Starts a server. Unless `has_own_ids` is set, it advertises fixed URLs so that its member and cluster IDs are deterministic.
-fn server(folder: &TempDir, has_own_ids: bool) -> Server {
-    let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
+fn server(dir: &TempDir, has_own_ids: bool) -> Server {
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
     // Use the minimum bcrypt cost so that commands do not time out.
     launch.flags.push("--bcrypt-cost=4".to_owned());
     if !has_own_ids {
@@ -78,143 +78,143 @@ fn server(folder: &TempDir, has_own_ids: bool) -> Server {
 }
 
 /// Runs the named scenarios with both etcdctl implementations and compares the outputs.
-fn converse(names: &[&str]) {
+fn run_scenarios(names: &[&str]) {
     let Some(reference) = Reference::find() else { return };
     let programs = [reference.program("3.7", "etcdctl"), our_etcdctl()];
     let mut tally = Tally::default();
-    let all = scenes("etcdctl");
+    let all = load_scenarios("etcdctl");
     for name in names {
-        let scene = all.iter().find(|scene| scene.name == *name).unwrap_or_else(|| panic!("no scenario named [{name}]"));
+        let scenario = all.iter().find(|scenario| scenario.name == *name).unwrap_or_else(|| panic!("no scenario named [{name}]"));
         for round in 0..rounds() {
-            if scene.one_server {
-                converse_with_one_server(&programs, scene, round, &mut tally);
+            if scenario.shared_server {
+                run_with_shared_server(&programs, scenario, round, &mut tally);
             } else {
-                converse_apart(&programs, scene, round, &mut tally);
+                run_with_separate_servers(&programs, scenario, round, &mut tally);
             }
         }
     }
-    tally.end(&names.join(", "));
+    tally.finish(&names.join(", "));
 }
 
 /// Runs a scenario with a separate server for each tool.
-fn converse_apart(programs: &[PathBuf; 2], scene: &Scene, round: usize, tally: &mut Tally) {
-    let folders = [TempDir::new("lines-go"), TempDir::new("lines-ours")];
-    let servers = folders.each_ref().map(|folder| server(folder, false));
-    let dead = nobody();
-    let mut sides = [0, 1].map(|n| {
+fn run_with_separate_servers(programs: &[PathBuf; 2], scenario: &Scenario, round: usize, tally: &mut Tally) {
+    let dirs = [TempDir::new("lines-go"), TempDir::new("lines-ours")];
+    let servers = dirs.each_ref().map(|dir| server(dir, false));
+    let dead_endpoint = unused_address();
+    let mut runners = [0, 1].map(|n| {
         let endpoint = servers[n].client_address();
-        Side::new(programs[n].clone(), folders[n].path().to_owned(), &endpoint, &dead)
+        Runner::new(programs[n].clone(), dirs[n].path().to_owned(), &endpoint, &dead_endpoint)
     });
-    for line in &scene.lines {
-        let [theirs, ours] = both(&mut sides, line, round);
-        tally.judge(scene, line, round, &theirs, &ours);
+    for line in &scenario.lines {
+        let [go_result, ours] = run_both(&mut runners, line, round);
+        tally.record(scenario, line, round, &go_result, &ours);
     }
 }
 
 /// Runs a scenario with both tools against the same server.
-fn converse_with_one_server(programs: &[PathBuf; 2], scene: &Scene, round: usize, tally: &mut Tally) {
-    let folders = [TempDir::new("lines-go"), TempDir::new("lines-ours")];
-    let server = server(&folders[0], true);
-    let (endpoint, dead) = (server.client_address(), nobody());
-    let mut sides = [0, 1].map(|n| Side::new(programs[n].clone(), folders[n].path().to_owned(), &endpoint, &dead));
-    for line in &scene.lines {
-        if line.marks.makes_ready {
-            let said = sides[0].play(line, round);
-            assert_eq!(said.code, Some(0), "{}: {said:?}", line.text);
+fn run_with_shared_server(programs: &[PathBuf; 2], scenario: &Scenario, round: usize, tally: &mut Tally) {
+    let dirs = [TempDir::new("lines-go"), TempDir::new("lines-ours")];
+    let server = server(&dirs[0], true);
+    let (endpoint, dead_endpoint) = (server.client_address(), unused_address());
+    let mut runners = [0, 1].map(|n| Runner::new(programs[n].clone(), dirs[n].path().to_owned(), &endpoint, &dead_endpoint));
+    for line in &scenario.lines {
+        if line.marks.is_setup {
+            let output = runners[0].run(line, round);
+            assert_eq!(output.code, Some(0), "{}: {output:?}", line.text);
             continue;
         }
-        let [mut theirs, mut ours] = both(&mut sides, line, round);
+        let [mut go_result, mut ours] = run_both(&mut runners, line, round);
         // Retry, because the server's state may change between the two runs, for example when it flushes the backend.
-        for _ in 0..REPEATS {
-            if theirs == ours || line.marks.differs.is_some() {
+        for _ in 0..RETRIES {
+            if go_result == ours || line.marks.differs.is_some() {
                 break;
             }
-            [theirs, ours] = both(&mut sides, line, round);
+            [go_result, ours] = run_both(&mut runners, line, round);
         }
-        tally.judge(scene, line, round, &theirs, &ours);
+        tally.record(scenario, line, round, &go_result, &ours);
     }
 }
 
 /// Runs a command with both tools concurrently. Returns Go's output first.
-fn both(sides: &mut [Side; 2], line: &Line, round: usize) -> [Answer; 2] {
-    let [go, ours] = sides;
+fn run_both(runners: &mut [Runner; 2], line: &Line, round: usize) -> [CommandOutput; 2] {
+    let [go, ours] = runners;
     std::thread::scope(|scope| {
-        let theirs = scope.spawn(|| go.play(line, round));
-        let ours = ours.play(line, round);
-        [theirs.join().expect("the thread panicked"), ours]
+        let go_result = scope.spawn(|| go.run(line, round));
+        let ours = ours.run(line, round);
+        [go_result.join().expect("the thread panicked"), ours]
     })
 }
 
 /// Returns a local address with no listener.
-fn nobody() -> String {
+fn unused_address() -> String {
     format!("127.0.0.1:{}", free_ports().0)
 }
 
 #[test]
 fn keys_transactions_and_leases() {
-    converse(&["keys", "transactions", "leases"]);
+    run_scenarios(&["keys", "transactions", "leases"]);
 }
 
 #[test]
 fn watches_locks_and_elections() {
-    converse(&["watches", "locks and elections", "checks and mirrors"]);
+    run_scenarios(&["watches", "locks and elections", "checks and mirrors"]);
 }
 
 #[test]
 fn endpoints_and_members() {
-    converse(&["endpoints", "members"]);
+    run_scenarios(&["endpoints", "members"]);
 }
 
 #[test]
 fn users_and_authentication() {
-    converse(&["users", "authentication"]);
+    run_scenarios(&["users", "authentication"]);
 }
 
 #[test]
-fn words_flags_and_variables() {
-    converse(&["words", "flags and variables"]);
+fn arguments_flags_and_env_vars() {
+    run_scenarios(&["words", "flags and variables"]);
 }
 
 /// Creates etcdutl's input files: a populated data directory, a valid database snapshot, one without its checksum, and an empty one.
-fn files() -> TempDir {
-    let folder = TempDir::new("lines-files");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+fn create_fixtures() -> TempDir {
+    let dir = TempDir::new("lines-files");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let endpoint = server.client_address();
-    let says = |line: &str| {
-        let said = ask(&our_etcdctl(), folder.path(), &[], &words(&format!("--endpoints={endpoint} {line}")), b"");
-        assert_eq!(said.code, Some(0), "{line}: {said:?}");
+    let etcdctl = |line: &str| {
+        let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&format!("--endpoints={endpoint} {line}")), b"");
+        assert_eq!(output.code, Some(0), "{line}: {output:?}");
     };
-    (0..30).for_each(|n| says(&format!("put key{} value{n}", n % 7)));
-    says("lease grant 1000");
-    says("del key3");
-    says("compaction 19 --physical");
-    says("put last one");
-    says("snapshot save image.db");
+    (0..30).for_each(|n| etcdctl(&format!("put key{} value{n}", n % 7)));
+    etcdctl("lease grant 1000");
+    etcdctl("del key3");
+    etcdctl("compaction 19 --physical");
+    etcdctl("put last one");
+    etcdctl("snapshot save image.db");
     server.stop();
-    let image = std::fs::read(folder.join("image.db")).expect("failed to read the file");
-    let write = |name: &str, bytes: &[u8]| std::fs::write(folder.join(name), bytes).expect("failed to write the file");
-    write("bare.db", &image[..image.len() - 32]);
+    let snapshot = std::fs::read(dir.join("image.db")).expect("failed to read the file");
+    let write = |name: &str, bytes: &[u8]| std::fs::write(dir.join(name), bytes).expect("failed to write the file");
+    write("bare.db", &snapshot[..snapshot.len() - 32]);
     write("empty.db", b"");
-    folder
+    dir
 }
 
 #[test]
-fn files_of_etcdutl() {
+fn etcdutl_matches_go() {
     let Some(reference) = Reference::find() else { return };
     let programs = [reference.program("3.7", "etcdutl"), our_etcdutl()];
-    let (source, mut tally) = (files(), Tally::default());
-    for scene in &scenes("etcdutl") {
+    let (source, mut tally) = (create_fixtures(), Tally::default());
+    for scenario in &load_scenarios("etcdutl") {
         for round in 0..rounds() {
-            let folders = [TempDir::new("lines-go"), TempDir::new("lines-ours")];
-            folders.iter().for_each(|folder| copy_dir(source.path(), folder.path()).expect("failed to copy the directory"));
-            let mut sides = [0, 1].map(|n| Side::new(programs[n].clone(), folders[n].path().to_owned(), "", "nobody"));
-            for line in &scene.lines {
-                let [theirs, ours] = both(&mut sides, line, round);
-                tally.judge(scene, line, round, &theirs, &ours);
+            let dirs = [TempDir::new("lines-go"), TempDir::new("lines-ours")];
+            dirs.iter().for_each(|dir| copy_dir(source.path(), dir.path()).expect("failed to copy the directory"));
+            let mut runners = [0, 1].map(|n| Runner::new(programs[n].clone(), dirs[n].path().to_owned(), "", "nobody"));
+            for line in &scenario.lines {
+                let [go_result, ours] = run_both(&mut runners, line, round);
+                tally.record(scenario, line, round, &go_result, &ours);
             }
         }
     }
-    tally.end("etcdutl");
+    tally.finish("etcdutl");
 }
 
 /// Flags and environment variables that the scenarios do not cover, each with the reason.
@@ -224,27 +224,27 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn the_tables_leave_nothing_out() {
+fn scenarios_cover_all_commands_and_flags() {
     let Some(reference) = Reference::find() else { return };
     for (tool, ours) in [("etcdctl", our_etcdctl()), ("etcdutl", our_etcdutl())] {
         let go = reference.program("3.7", tool);
-        let (theirs, ours) = (commands(&go), commands(&ours));
-        for (path, flags) in &theirs {
+        let (go_result, ours) = (commands(&go), commands(&ours));
+        for (path, flags) in &go_result {
             let missing: Vec<_> = ours.get(path).map_or(flags.clone(), |own| flags - own).into_iter().collect();
             assert!(ours.contains_key(path) && missing.is_empty(), "{tool} {path}: oxetcd lacks {missing:?}");
         }
         let page = if tool == "etcdctl" { "options" } else { "--help" };
         let global = flags(&stdout_of(Command::new(&go).arg(page)));
-        assert!(theirs.len() > 5 && global.len() > 1, "{tool}: {theirs:?} {global:?}");
-        let table = scenes(tool);
-        let mut left = left_out(&theirs, &global, &table);
-        let mut excused: BTreeSet<&str> = BTreeSet::new();
+        assert!(go_result.len() > 5 && global.len() > 1, "{tool}: {go_result:?} {global:?}");
+        let table = load_scenarios(tool);
+        let mut untested = untested_commands_and_flags(&go_result, &global, &table);
+        let mut exempt: BTreeSet<&str> = BTreeSet::new();
         if tool == "etcdctl" {
-            left.extend(variables_left_out(&global, &table));
-            excused.extend(EXCEPTIONS.iter().map(|(what, _)| *what));
+            untested.extend(untested_env_vars(&global, &table));
+            exempt.extend(EXCEPTIONS.iter().map(|(name, _)| *name));
         }
-        let left: BTreeSet<&str> = left.iter().map(String::as_str).collect();
-        assert_eq!(left, excused, "{tool}: untested commands and flags differ from the list of exceptions");
+        let untested: BTreeSet<&str> = untested.iter().map(String::as_str).collect();
+        assert_eq!(untested, exempt, "{tool}: untested commands and flags differ from the list of exceptions");
     }
 }
 
@@ -254,7 +254,7 @@ fn differences_have_a_row_in_compat() {
     let (_, rows) = compat.split_once("## Command lines\n").expect("docs/COMPAT.md has `Command lines`");
     let rows = rows.split("\n## ").next().unwrap_or(rows);
     for tool in ["etcdctl", "etcdutl"] {
-        for line in scenes(tool).iter().flat_map(|scene| &scene.lines) {
+        for line in load_scenarios(tool).iter().flat_map(|scenario| &scenario.lines) {
             let Some(row) = &line.marks.differs else { continue };
             let first = |line: &str| line.split(" | ").next().is_some_and(|cell| cell.contains(row.as_str()));
             assert!(rows.lines().any(first), "no row {row:?} for {tool} {}", line.text);

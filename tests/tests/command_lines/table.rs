@@ -1,17 +1,17 @@
 //! Parses the test scenarios in `testdata/command_lines/*.txt` and selects each command's output format.
 
-use crate::tools::words;
-use oxetcd_tests::places::read_source;
+use crate::tools::split_args;
+use oxetcd_tests::paths::read_source;
 
 /// All output formats, in round-robin order.
 pub const FORMATS: [&str; 5] = ["simple", "json", "fields", "protobuf", "table"];
 
 /// A named sequence of commands, each of which may depend on the earlier ones.
 #[derive(Debug)]
-pub struct Scene {
+pub struct Scenario {
     pub name: String,
     /// Whether both tools share one server. The compared commands must then be read-only.
-    pub one_server: bool,
+    pub shared_server: bool,
     pub lines: Vec<Line>,
 }
 
@@ -19,9 +19,9 @@ pub struct Scene {
 #[derive(Debug, Default)]
 pub struct Marks {
     /// `+`: a setup command, which does not count toward coverage.
-    pub makes_ready: bool,
+    pub is_setup: bool,
     /// `~`: the output contains timestamps or durations, which are removed before comparison.
-    pub has_clocks: bool,
+    pub has_times: bool,
     /// `?`: the command prints help, whose descriptions may differ from Go's.
     pub is_help: bool,
     /// `>`: the command runs until it is interrupted.
@@ -45,18 +45,18 @@ pub struct Line {
 
 impl Line {
     /// Returns the command's arguments. Unless the command has a fixed format, adds this round's `--write-out` flag as the first or last argument.
-    pub fn typed(&self, round: usize) -> Vec<String> {
-        let mut typed = self.words.clone();
-        let named = |word: &String| word.starts_with("-w") || word.starts_with("--write-out");
-        let stands = self.marks.makes_ready || self.marks.differs.is_some();
-        if stands || self.words.iter().any(named) || self.variable("ETCDCTL_WRITE_OUT").is_some() {
-            return typed;
+    pub fn args(&self, round: usize) -> Vec<String> {
+        let mut args = self.words.clone();
+        let is_format_flag = |word: &String| word.starts_with("-w") || word.starts_with("--write-out");
+        let keep_format = self.marks.is_setup || self.marks.differs.is_some();
+        if keep_format || self.words.iter().any(is_format_flag) || self.variable("ETCDCTL_WRITE_OUT").is_some() {
+            return args;
         }
         let format = FORMATS[(self.number + round) % FORMATS.len()];
-        let may_stand_behind = !typed.is_empty() && !typed.iter().any(|word| word == "--" || word == "lock");
-        let at = if may_stand_behind && self.number % 2 == 1 { typed.len() } else { 0 };
-        typed.insert(at, format!("--write-out={format}"));
-        typed
+        let may_append = !args.is_empty() && !args.iter().any(|word| word == "--" || word == "lock");
+        let at = if may_append && self.number % 2 == 1 { args.len() } else { 0 };
+        args.insert(at, format!("--write-out={format}"));
+        args
     }
 
     /// Returns the value that this command sets for the environment variable `name`.
@@ -66,9 +66,9 @@ impl Line {
 }
 
 /// Loads the scenarios from `testdata/command_lines/<file>.txt`.
-pub fn scenes(file: &str) -> Vec<Scene> {
+pub fn load_scenarios(file: &str) -> Vec<Scenario> {
     let text = read_source(&format!("tests/testdata/command_lines/{file}.txt"));
-    let mut scenes: Vec<Scene> = Vec::new();
+    let mut scenarios: Vec<Scenario> = Vec::new();
     let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     for (number, line) in lines.enumerate() {
         match line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
@@ -76,34 +76,34 @@ pub fn scenes(file: &str) -> Vec<Scene> {
                 let (name, kind) = head.split_once(", ").unwrap_or((head, ""));
                 let one_server = kind == "one server";
                 assert!(one_server || kind.is_empty(), "{file}: [{head}]");
-                scenes.push(Scene { name: name.to_owned(), one_server, lines: Vec::new() });
+                scenarios.push(Scenario { name: name.to_owned(), shared_server: one_server, lines: Vec::new() });
             }
-            None => scenes.last_mut().expect("a scenario must start with a [name] header").lines.push(parse(number, line)),
+            None => scenarios.last_mut().expect("a scenario must start with a [name] header").lines.push(parse(number, line)),
         }
     }
-    scenes
+    scenarios
 }
 
 fn parse(number: usize, line: &str) -> Line {
     let (mut marks, mut rest) = (Marks::default(), line);
-    while let Some((mark, behind)) = rest.split_once(' ') {
+    while let Some((mark, after)) = rest.split_once(' ') {
         match mark {
-            "+" => marks.makes_ready = true,
-            "~" => marks.has_clocks = true,
+            "+" => marks.is_setup = true,
+            "~" => marks.has_times = true,
             "?" => marks.is_help = true,
             ">" => marks.is_endless = true,
             "!" => {
-                let (row, behind) = behind.split_once(" | ").unwrap_or_else(|| panic!("no row: {line}"));
+                let (row, after) = after.split_once(" | ").unwrap_or_else(|| panic!("no row: {line}"));
                 marks.differs = Some(row.to_owned());
-                rest = behind;
+                rest = after;
                 break;
             }
             _ => break,
         }
-        rest = behind;
+        rest = after;
     }
-    let (typed, input) = rest.split_once(" <").unwrap_or((rest, ""));
-    let mut words = words(typed);
+    let (args, input) = rest.split_once(" <").unwrap_or((rest, ""));
+    let mut words = split_args(args);
     let is_variable = |word: &String| word.starts_with("ETCDCTL_") && word.contains('=');
     let count = words.iter().take_while(|word| is_variable(word)).count();
     let variables = words.drain(..count).filter_map(|word| {

@@ -1,8 +1,8 @@
 //! How the programs reach each other: timeouts, URL forms and proxies.
 
-use crate::tools::{SIGPIPE, Said, ask, our_etcdctl, our_etcdutl, unread, words};
+use crate::tools::{SIGPIPE, ToolOutput, run_tool, our_etcdctl, our_etcdutl, run_with_closed_output, split_args};
 use oxetcd_tests::cluster::Cluster;
-use oxetcd_tests::places::{go_etcd, our_etcd};
+use oxetcd_tests::paths::{go_etcd, oxetcd_binary};
 use oxetcd_tests::process::Launch;
 use oxetcd_tests::skipped;
 use oxetcd_tests::temp::TempDir;
@@ -11,13 +11,13 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
 /// Runs etcdctl with a command timeout that a loaded machine does not reach, unless `line` has its own.
-fn etcdctl(folder: &TempDir, variables: &[(&str, &str)], line: &str) -> Said {
-    ask(&our_etcdctl(), folder.path(), variables, &words(&format!("--command-timeout=60s {line}")), b"")
+fn etcdctl(dir: &TempDir, variables: &[(&str, &str)], line: &str) -> ToolOutput {
+    run_tool(&our_etcdctl(), dir.path(), variables, &split_args(&format!("--command-timeout=60s {line}")), b"")
 }
 
 #[track_caller]
-fn assert_succeeds(said: &Said) {
-    assert_eq!(said.code, Some(0), "{said:?}");
+fn assert_succeeds(output: &ToolOutput) {
+    assert_eq!(output.code, Some(0), "{output:?}");
 }
 
 /// An HTTP proxy that forwards every host name to 127.0.0.1 and records the request headers.
@@ -82,8 +82,8 @@ impl Proxy {
 }
 
 /// Plans a cluster of two members that advertise `host` to each other.
-fn pair(folder: &TempDir, host: &str, listen_host: &str, tls: bool) -> Vec<Launch> {
-    let launches = [0, 1].map(|n| Launch::new(&our_etcd(), &folder.join(&format!("{tls}-{n}"))).with_tls(false, tls));
+fn pair(dir: &TempDir, host: &str, listen_host: &str, tls: bool) -> Vec<Launch> {
+    let launches = [0, 1].map(|n| Launch::new(&oxetcd_binary(), &dir.join(&format!("{tls}-{n}"))).with_tls(false, tls));
     let url = |launch: &Launch, host: &str| format!("{}://{host}:{}", launch.peer_scheme, launch.peer_port);
     let cluster = format!("--initial-cluster=m0={},m1={}", url(&launches[0], host), url(&launches[1], host));
     let member = |(n, launch): (usize, &Launch)| {
@@ -100,8 +100,8 @@ fn pair(folder: &TempDir, host: &str, listen_host: &str, tls: bool) -> Vec<Launc
 
 #[test]
 fn zero_negative_and_tiny_timeouts_do_not_fail_a_command() {
-    let folder = TempDir::new("zero-timeouts");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let dir = TempDir::new("zero-timeouts");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     for flags in [
         "--dial-timeout=0s",
         "--dial-timeout=-1s",
@@ -111,27 +111,27 @@ fn zero_negative_and_tiny_timeouts_do_not_fail_a_command() {
         "--command-timeout=0s",
         "--keepalive-time=0s --keepalive-timeout=0s --max-request-bytes=-1 --max-recv-bytes=-1",
     ] {
-        assert_succeeds(&etcdctl(&folder, &[], &format!("--endpoints={} {flags} put k v", server.client_url())));
+        assert_succeeds(&etcdctl(&dir, &[], &format!("--endpoints={} {flags} put k v", server.client_url())));
     }
 }
 
 #[test]
 fn tools_accept_the_peer_urls_that_the_server_accepts() {
-    let folder = TempDir::new("peer-url-forms");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&["--max-learners=9"]).start();
+    let dir = TempDir::new("peer-url-forms");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--max-learners=9"]).start();
     let endpoint = format!("--endpoints={}", server.client_url());
-    assert_succeeds(&etcdctl(&folder, &[], &format!("{endpoint} snapshot save backup.db")));
+    assert_succeeds(&etcdctl(&dir, &[], &format!("{endpoint} snapshot save backup.db")));
     let urls =
         ["unix:peer.sock", "unixs:/run/peer.sock", "http://[fe80::1%25lo]:2380", "http://user@127.0.0.1:1?query"];
     for (n, url) in urls.into_iter().enumerate() {
-        assert_succeeds(&etcdctl(&folder, &[], &format!("{endpoint} member add m{n} --learner --peer-urls={url}")));
+        assert_succeeds(&etcdctl(&dir, &[], &format!("{endpoint} member add m{n} --learner --peer-urls={url}")));
         let restore = format!(
             "snapshot restore backup.db --data-dir=r{n} --name=m --initial-cluster=m={url} \
              --initial-advertise-peer-urls={url}"
         );
-        assert_succeeds(&ask(&our_etcdutl(), folder.path(), &[], &words(&restore), b""));
+        assert_succeeds(&run_tool(&our_etcdutl(), dir.path(), &[], &split_args(&restore), b""));
     }
-    let members = etcdctl(&folder, &[], &format!("{endpoint} member list")).out;
+    let members = etcdctl(&dir, &[], &format!("{endpoint} member list")).out;
     assert!(urls.iter().all(|url| members.contains(url)), "{members}");
 }
 
@@ -140,23 +140,23 @@ fn peers_and_clients_dial_ipv6_addresses_with_a_zone() {
     if TcpListener::bind("[::1]:0").is_err() {
         return skipped!("this machine has no IPv6");
     }
-    let folder = TempDir::new("ipv6-zone");
-    let mut launches = pair(&folder, "[::1%25lo]", "[::1]", false);
+    let dir = TempDir::new("ipv6-zone");
+    let mut launches = pair(&dir, "[::1%25lo]", "[::1]", false);
     let port = launches[0].client_port;
     launches[0].flags.push(format!("--listen-client-urls=http://[::1]:{port}"));
     let _cluster = Cluster::start(&launches).expect("the members reach each other");
     for endpoint in [format!("http://[::1%25lo]:{port}"), format!("[::1%lo]:{port}")] {
-        assert_succeeds(&etcdctl(&folder, &[], &format!("--endpoints={endpoint} get k")));
+        assert_succeeds(&etcdctl(&dir, &[], &format!("--endpoints={endpoint} get k")));
     }
 }
 
 #[test]
 fn clients_tunnel_through_https_proxy_unless_the_host_is_exempt() {
-    let folder = TempDir::new("client-proxy");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let dir = TempDir::new("client-proxy");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let (proxy, port) = (Proxy::start(), server.launch().client_port);
     let get = |variables: &[(&str, &str)], host: &str| {
-        assert_succeeds(&etcdctl(&folder, variables, &format!("--endpoints=http://{host}:{port} get k")));
+        assert_succeeds(&etcdctl(&dir, variables, &format!("--endpoints=http://{host}:{port} get k")));
     };
     for variable in ["HTTPS_PROXY", "https_proxy"] {
         get(&[(variable, &proxy.url)], "etcd.invalid");
@@ -171,12 +171,12 @@ fn clients_tunnel_through_https_proxy_unless_the_host_is_exempt() {
 
 #[test]
 fn peers_use_the_proxy_of_their_scheme() {
-    let folder = TempDir::new("peer-proxy");
+    let dir = TempDir::new("peer-proxy");
     for (tls, variable, request) in
         [(false, "HTTP_PROXY", "GET http://peer.invalid:"), (true, "HTTPS_PROXY", "CONNECT peer.invalid:")]
     {
         let proxy = Proxy::start();
-        let mut launches = pair(&folder, "peer.invalid", "127.0.0.1", tls);
+        let mut launches = pair(&dir, "peer.invalid", "127.0.0.1", tls);
         for launch in &mut launches {
             launch.env.insert(variable.into(), proxy.url.clone());
         }
@@ -186,13 +186,13 @@ fn peers_use_the_proxy_of_their_scheme() {
 }
 
 #[test]
-fn the_server_ends_by_sigpipe_when_its_output_has_no_reader() {
-    let folder = TempDir::new("closed-output");
-    for program in [our_etcd()].into_iter().chain(go_etcd("3.7")) {
+fn server_exits_on_sigpipe_when_output_is_closed() {
+    let dir = TempDir::new("closed-output");
+    for program in [oxetcd_binary()].into_iter().chain(go_etcd("3.7")) {
         for line in
             ["--version", "--help", "--nonsense", "gateway start --endpoints=x", "grpc-proxy start --resolver-ttl=1"]
         {
-            assert_eq!(unread(&program, folder.path(), line), Some(SIGPIPE), "{} {line}", program.display());
+            assert_eq!(run_with_closed_output(&program, dir.path(), line), Some(SIGPIPE), "{} {line}", program.display());
         }
     }
 }

@@ -2,10 +2,10 @@
 
 use super::servers;
 use oxetcd_tests::frames::{DATA, GOAWAY, HEADERS, Outcome, RST_STREAM, RawConnection, call, frame, message_frames};
-use oxetcd_tests::places::our_etcd;
+use oxetcd_tests::paths::oxetcd_binary;
 use oxetcd_tests::process::{Launch, Proxy};
 use oxetcd_tests::temp::TempDir;
-use oxetcd_tests::{ask, scrape, web};
+use oxetcd_tests::{request, scrape, web};
 use prost::Message as _;
 use std::time::{Duration, Instant};
 
@@ -13,11 +13,11 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the body of a Range request.
 fn range_body(stream: u32) -> Vec<u8> {
-    message_frames(stream, false, &ask::get("k").encode_to_vec(), true)
+    message_frames(stream, false, &request::get("k").encode_to_vec(), true)
 }
 
 fn assert_serves_range(connection: &mut RawConnection, stream: u32) {
-    connection.send(&[call(stream, ask::RANGE, &[]), range_body(stream)].concat());
+    connection.send(&[call(stream, request::RANGE, &[]), range_body(stream)].concat());
     assert_eq!(connection.outcome(stream), Outcome::Served);
 }
 
@@ -27,7 +27,7 @@ fn assert_serves_field(address: &str, name: &str, value: Option<&[u8]>) {
     let mut fields: Vec<(&str, Option<&[u8]>)> = vec![
         (":method", Some(b"POST")),
         (":scheme", Some(b"http")),
-        (":path", Some(ask::RANGE.as_bytes())),
+        (":path", Some(request::RANGE.as_bytes())),
         (":authority", Some(b"localhost")),
         ("content-type", Some(b"application/grpc")),
     ];
@@ -53,10 +53,10 @@ fn assert_serves_field(address: &str, name: &str, value: Option<&[u8]>) {
 
 #[test]
 fn header_fields_that_grpc_go_ignores_are_ignored() {
-    let folder = TempDir::new("odd-headers");
-    let servers = servers(&folder);
+    let dir = TempDir::new("odd-headers");
+    let servers = servers(&dir);
     let endpoints = format!("--endpoints={}", servers[0].client_address());
-    let proxy = Proxy::start(&our_etcd(), "grpc-proxy", &[&endpoints], "started gRPC proxy");
+    let proxy = Proxy::start(&oxetcd_binary(), "grpc-proxy", &[&endpoints], "started gRPC proxy");
     let fields: [(&str, Option<&[u8]>); _] = [
         (":authority", Some(b"#initially=[127.0.0.1:2379]")),
         (":authority", Some(b"127.0.0.1:2379,127.0.0.2:2379")),
@@ -86,13 +86,13 @@ fn header_fields_that_grpc_go_ignores_are_ignored() {
 #[test]
 fn malformed_fields_reset_only_their_stream_and_are_logged_at_a_limited_rate() {
     const REQUESTS: u32 = 1500;
-    let folder = TempDir::new("resets");
-    let servers = servers(&folder);
+    let dir = TempDir::new("resets");
+    let servers = servers(&dir);
     for server in &servers {
         let mut connection = RawConnection::open(&server.client_address());
         let malformed = [("connection", "close"), ("Upper-Case", "x"), ("x", "line\nbreak")];
         for (n, field) in (0..REQUESTS).zip(malformed.into_iter().cycle()) {
-            connection.send(&call(2 * n + 1, ask::RANGE, &[field]));
+            connection.send(&call(2 * n + 1, request::RANGE, &[field]));
             assert_eq!(connection.outcome(2 * n + 1), Outcome::Reset, "{field:?}");
         }
         assert_serves_range(&mut connection, 2 * REQUESTS + 1);
@@ -110,10 +110,10 @@ fn malformed_fields_reset_only_their_stream_and_are_logged_at_a_limited_rate() {
 #[test]
 fn canceling_many_calls_at_once_keeps_the_connection() {
     const CALLS: u32 = 5000;
-    let folder = TempDir::new("cancels");
-    for server in servers(&folder) {
+    let dir = TempDir::new("cancels");
+    for server in servers(&dir) {
         let mut connection = RawConnection::open(&server.client_address());
-        let canceled = |n| [call(2 * n + 1, ask::RANGE, &[]), frame(RST_STREAM, 0, 2 * n + 1, &[0, 0, 0, 8])].concat();
+        let canceled = |n| [call(2 * n + 1, request::RANGE, &[]), frame(RST_STREAM, 0, 2 * n + 1, &[0, 0, 0, 8])].concat();
         connection.send(&(0..CALLS).flat_map(canceled).collect::<Vec<_>>());
         assert_serves_range(&mut connection, 2 * CALLS + 1);
     }
@@ -121,10 +121,10 @@ fn canceling_many_calls_at_once_keeps_the_connection() {
 
 #[test]
 fn empty_data_frames_are_ignored() {
-    let folder = TempDir::new("empty-data");
-    for server in servers(&folder) {
+    let dir = TempDir::new("empty-data");
+    for server in servers(&dir) {
         let mut connection = RawConnection::open(&server.client_address());
-        connection.send(&[call(1, ask::RANGE, &[]), frame(DATA, 0, 1, &[]).repeat(200), range_body(1)].concat());
+        connection.send(&[call(1, request::RANGE, &[]), frame(DATA, 0, 1, &[]).repeat(200), range_body(1)].concat());
         assert_eq!(connection.outcome(1), Outcome::Served);
     }
 }
@@ -132,34 +132,34 @@ fn empty_data_frames_are_ignored() {
 /// clientv3 renews all its leases on one stream, with one frame each. The burst fits into our flow-control window.
 #[test]
 fn a_burst_of_small_frames_is_served() {
-    let folder = TempDir::new("small-frames");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let dir = TempDir::new("small-frames");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let mut connection = RawConnection::open(&server.client_address());
     let keepalive = |is_last| message_frames(1, false, &[0x08, 7], is_last);
-    connection.send(&[call(1, ask::KEEP_ALIVE, &[]), keepalive(false).repeat(60_000), keepalive(true)].concat());
+    connection.send(&[call(1, request::KEEP_ALIVE, &[]), keepalive(false).repeat(60_000), keepalive(true)].concat());
     assert_eq!(connection.outcome(1), Outcome::Served);
     assert_serves_range(&mut connection, 3);
 }
 
 #[test]
-fn large_http_1_heads_are_served() {
-    let folder = TempDir::new("large-heads");
+fn large_http_1_headers_are_accepted() {
+    let dir = TempDir::new("large-heads");
     let names: Vec<_> = (0..900).map(|n| format!("x-{n}")).collect();
     let value = "v".repeat(1000);
     let fields: Vec<_> = names.iter().map(|name| (name.as_str(), value.as_str())).collect();
-    for server in servers(&folder) {
+    for server in servers(&dir) {
         assert_eq!(web::send(&server.client_address(), "GET", "/version", &fields, "").status, 200);
     }
 }
 
 #[test]
 fn a_watch_whose_connection_ends_counts_as_canceled() {
-    let folder = TempDir::new("canceled-watch");
+    let dir = TempDir::new("canceled-watch");
     let series = r#"grpc_server_handled_total{grpc_code="Canceled",grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}"#;
-    for server in servers(&folder) {
+    for server in servers(&dir) {
         let mut connection = RawConnection::open(&server.client_address());
-        let create = ask::create(ask::watch("k", "")).encode_to_vec();
-        connection.send(&[call(1, ask::WATCH, &[]), message_frames(1, false, &create, false)].concat());
+        let create = request::create(request::watch("k", "")).encode_to_vec();
+        connection.send(&[call(1, request::WATCH, &[]), message_frames(1, false, &create, false)].concat());
         connection.until(|frame| frame.kind == DATA);
         drop(connection);
         let deadline = Instant::now() + TIMEOUT;
@@ -181,10 +181,10 @@ fn a_watch_whose_connection_ends_counts_as_canceled() {
 
 /// Health checks that use `printf ... | nc -N` half-close the connection right after sending the request.
 #[test]
-fn a_get_is_served_after_the_client_has_closed_its_direction() {
+fn get_is_served_after_client_half_close() {
     use std::io::{Read as _, Write as _};
-    let folder = TempDir::new("half-close");
-    for server in servers(&folder) {
+    let dir = TempDir::new("half-close");
+    for server in servers(&dir) {
         for _ in 0..5 {
             let mut stream = std::net::TcpStream::connect(server.client_address()).expect("failed to connect");
             stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").expect("write failed");

@@ -3,11 +3,11 @@
 use super::{BUDGET_MIB, GROWTH_MAX_KIB, assert_serves};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use oxetcd_tests::ask;
+use oxetcd_tests::request;
 use oxetcd_tests::frames::{
     DATA, GOAWAY, HEADERS, Outcome, RST_STREAM, RawConnection, call, frame, message_frames, stream_window,
 };
-use oxetcd_tests::places::our_etcd;
+use oxetcd_tests::paths::oxetcd_binary;
 use oxetcd_tests::process::{Launch, Server};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
@@ -24,9 +24,9 @@ fn gzip(plain: &[u8]) -> Vec<u8> {
     encoder.finish().expect("writing to memory succeeds")
 }
 
-async fn start_with_auth(folder: &TempDir) -> Server {
-    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&["--bcrypt-cost=4"]).start();
-    let wire = Wire::connect(&server.client_url()).await;
+async fn start_with_auth(dir: &TempDir) -> Server {
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--bcrypt-cost=4"]).start();
+    let client = Wire::connect(&server.client_url()).await;
     let user = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
     let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
     for (path, request) in [
@@ -34,7 +34,7 @@ async fn start_with_auth(folder: &TempDir) -> Server {
         ("/etcdserverpb.Auth/UserGrantRole", grant.encode_to_vec()),
         ("/etcdserverpb.Auth/AuthEnable", Vec::new()),
     ] {
-        wire.bytes(path, request.into(), &[]).await.expect(path);
+        client.bytes(path, request.into(), &[]).await.expect(path);
     }
     server
 }
@@ -46,35 +46,35 @@ fn assert_within_budget(server: &Server) {
 
 #[tokio::test]
 async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
-    let folder = TempDir::new("large-token");
-    let server = start_with_auth(&folder).await;
+    let dir = TempDir::new("large-token");
+    let server = start_with_auth(&dir).await;
     let before = server.memory_peak_kib();
-    let wire = Wire::connect(&server.client_url()).await;
+    let client = Wire::connect(&server.client_url()).await;
     let token = "t".repeat(4 << 20) + FUTURE_TOKEN.1;
-    let mut stream = wire.stream(ask::KEEP_ALIVE, Bytes::new(), &[("token", &token)]);
+    let mut stream = client.stream(request::KEEP_ALIVE, Bytes::new(), &[("token", &token)]);
     (0..2000).for_each(|_| stream.send(&pb::LeaseKeepAliveRequest::default()));
     if let Err(status) = stream.next::<pb::LeaseKeepAliveResponse>().await {
         assert_eq!(status.message(), "etcdserver: invalid auth token");
     }
-    let grown = server.memory_peak_kib().saturating_sub(before);
-    assert!(grown < GROWTH_MAX_KIB, "the member grew by {grown} KiB");
+    let growth = server.memory_peak_kib().saturating_sub(before);
+    assert!(growth < GROWTH_MAX_KIB, "the member grew by {growth} KiB");
 }
 
 /// Each Txn is 2 KB on the wire and has a million empty operations. Canceling a call does not remove its request from the
 /// member's queues, so it must not release the request's share of the budget either.
 #[tokio::test]
 async fn decoded_transactions_count_against_the_budget_even_after_cancellation() {
-    let folder = TempDir::new("decoded-txns");
-    let server = start_with_auth(&folder).await;
+    let dir = TempDir::new("decoded-txns");
+    let server = start_with_auth(&dir).await;
     let txn = gzip(&b"\x12\x00".repeat(1_000_000));
     let mut connection = RawConnection::open(&server.client_address());
     let mut is_refused = false;
     for stream in (1..).step_by(4).take(12) {
         let (large, small) = (stream, stream + 2);
         connection
-            .send(&[call(large, ask::TXN, &[GZIP, FUTURE_TOKEN]), message_frames(large, true, &txn, true)].concat());
+            .send(&[call(large, request::TXN, &[GZIP, FUTURE_TOKEN]), message_frames(large, true, &txn, true)].concat());
         // The response to this call shows that the server has taken the previous one.
-        connection.send(&[call(small, ask::RANGE, &[]), message_frames(small, false, &[], true)].concat());
+        connection.send(&[call(small, request::RANGE, &[]), message_frames(small, false, &[], true)].concat());
         connection.until(|frame| {
             is_refused |= frame.kind == HEADERS && frame.stream != small;
             frame.stream == small && frame.ends_stream()
@@ -87,11 +87,11 @@ async fn decoded_transactions_count_against_the_budget_even_after_cancellation()
 
 #[tokio::test]
 async fn watchers_count_against_a_budget() {
-    let folder = TempDir::new("large-watchers");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    let create = gzip(&ask::create(ask::watch(&"k".repeat(2_000_000), "")).encode_to_vec());
+    let dir = TempDir::new("large-watchers");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let create = gzip(&request::create(request::watch(&"k".repeat(2_000_000), "")).encode_to_vec());
     let mut connection = RawConnection::open(&server.client_address());
-    connection.send(&call(1, ask::WATCH, &[GZIP]));
+    connection.send(&call(1, request::WATCH, &[GZIP]));
     let is_refused = (0..BUDGET_MIB * 2 / 3).any(|_| {
         connection.send(&message_frames(1, true, &create, false));
         connection.until(|frame| frame.kind == DATA || frame.ends_stream()).ends_stream()
@@ -102,12 +102,12 @@ async fn watchers_count_against_a_budget() {
 
 #[tokio::test]
 async fn a_connection_that_fills_the_watcher_budget_does_not_lock_out_others() {
-    let folder = TempDir::new("fair-watchers");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    let create = gzip(&ask::create(ask::watch(&"k".repeat(500_000), "")).encode_to_vec());
+    let dir = TempDir::new("fair-watchers");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let create = gzip(&request::create(request::watch(&"k".repeat(500_000), "")).encode_to_vec());
     let is_created = |connection: &mut RawConnection, n: u32| {
         let stream = 2 * n + 1;
-        connection.send(&[call(stream, ask::WATCH, &[GZIP]), message_frames(stream, true, &create, false)].concat());
+        connection.send(&[call(stream, request::WATCH, &[GZIP]), message_frames(stream, true, &create, false)].concat());
         !connection.until(|frame| frame.stream == stream && (frame.kind == DATA || frame.ends_stream())).ends_stream()
     };
     let [mut greedy, mut other] = [(); 2].map(|()| RawConnection::open(&server.client_address()));
@@ -121,15 +121,15 @@ async fn a_connection_that_fills_the_watcher_budget_does_not_lock_out_others() {
 
 #[tokio::test]
 async fn unread_responses_on_many_connections_take_bounded_memory() {
-    let folder = TempDir::new("unread-connections");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    let wire = Wire::connect(&server.client_url()).await;
-    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k", &"v".repeat(1 << 20))).await.expect("put failed");
-    let get = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(ask::get("k"))) };
-    let txn = ask::txn(vec![], vec![get; 64], vec![]).encode_to_vec();
+    let dir = TempDir::new("unread-connections");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let client = Wire::connect(&server.client_url()).await;
+    let _: pb::PutResponse = client.unary(request::PUT, &request::put("k", &"v".repeat(1 << 20))).await.expect("put failed");
+    let get = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(request::get("k"))) };
+    let txn = request::txn(vec![], vec![get; 64], vec![]).encode_to_vec();
     let stalled = |_| {
         let mut connection = RawConnection::open(&server.client_address());
-        connection.send(&[stream_window(0), call(1, ask::TXN, &[]), message_frames(1, false, &txn, true)].concat());
+        connection.send(&[stream_window(0), call(1, request::TXN, &[]), message_frames(1, false, &txn, true)].concat());
         assert!(!connection.until(|frame| frame.kind == HEADERS).ends_stream(), "reads should not be rejected");
         connection
     };
@@ -139,14 +139,14 @@ async fn unread_responses_on_many_connections_take_bounded_memory() {
 }
 
 /// Sends 400 requests with responses of 8 MiB each on a connection that does not read. Returns the server and that connection.
-async fn flood_unread(folder: &TempDir, path: &str, request: &[u8]) -> (Server, RawConnection) {
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    let wire = Wire::connect(&server.client_url()).await;
+async fn flood_unread(dir: &TempDir, path: &str, request: &[u8]) -> (Server, RawConnection) {
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let client = Wire::connect(&server.client_url()).await;
     let grant = pb::LeaseGrantRequest { ttl: 3600, id: 1 };
-    let _: pb::LeaseGrantResponse = wire.unary(ask::GRANT, &grant).await.expect("lease grant failed");
+    let _: pb::LeaseGrantResponse = client.unary(request::GRANT, &grant).await.expect("lease grant failed");
     for n in 0..8 {
-        let put = pb::PutRequest { lease: 1, ..ask::put(&n.to_string().repeat(1 << 20), "v") };
-        let _: pb::PutResponse = wire.unary(ask::PUT, &put).await.expect("put failed");
+        let put = pb::PutRequest { lease: 1, ..request::put(&n.to_string().repeat(1 << 20), "v") };
+        let _: pb::PutResponse = client.unary(request::PUT, &put).await.expect("put failed");
     }
     let request = |n: u32| [call(2 * n + 1, path, &[]), message_frames(2 * n + 1, false, request, true)].concat();
     let mut connection = RawConnection::open(&server.client_address());
@@ -156,14 +156,14 @@ async fn flood_unread(folder: &TempDir, path: &str, request: &[u8]) -> (Server, 
 
 #[tokio::test]
 async fn unread_range_streams_are_delayed_instead_of_piling_up() {
-    let folder = TempDir::new("unread-range-streams");
-    let request = ask::everything().encode_to_vec();
-    let (server, mut stalled) = flood_unread(&folder, ask::RANGE_STREAM, &request).await;
+    let dir = TempDir::new("unread-range-streams");
+    let request = request::all_keys().encode_to_vec();
+    let (server, mut stalled) = flood_unread(&dir, request::RANGE_STREAM, &request).await;
     for _ in 0..40 {
         stalled.until(|frame| frame.kind == DATA);
     }
     let mut other = RawConnection::open(&server.client_address());
-    other.send(&[call(1, ask::RANGE_STREAM, &[]), message_frames(1, false, &request, true)].concat());
+    other.send(&[call(1, request::RANGE_STREAM, &[]), message_frames(1, false, &request, true)].concat());
     assert_eq!(other.outcome(1), Outcome::Served);
     // The delayed streams complete once their client reads. Together they need more than one connection window.
     stalled.send(&stream_window(RawConnection::WINDOW_MAX));
@@ -184,20 +184,20 @@ async fn unread_range_streams_are_delayed_instead_of_piling_up() {
 #[tokio::test]
 async fn a_connection_that_does_not_read_large_write_responses_is_closed() {
     use pb::request_op::Request::{RequestPut, RequestRange};
-    let folder = TempDir::new("unread-writes");
-    let ops = [RequestPut(ask::put("a", "b")), RequestRange(ask::everything())];
-    let txn = ask::txn(vec![], ops.map(|op| pb::RequestOp { request: Some(op) }).into(), vec![]);
-    let (server, mut stalled) = flood_unread(&folder, ask::TXN, &txn.encode_to_vec()).await;
-    let begun = std::iter::from_fn(|| stalled.receive()).filter(|frame| frame.kind == DATA).take(400).count();
-    assert!(begun < 200, "{begun} responses were kept");
+    let dir = TempDir::new("unread-writes");
+    let ops = [RequestPut(request::put("a", "b")), RequestRange(request::all_keys())];
+    let txn = request::txn(vec![], ops.map(|op| pb::RequestOp { request: Some(op) }).into(), vec![]);
+    let (server, mut stalled) = flood_unread(&dir, request::TXN, &txn.encode_to_vec()).await;
+    let started = std::iter::from_fn(|| stalled.receive()).filter(|frame| frame.kind == DATA).take(400).count();
+    assert!(started < 200, "{started} responses were kept");
     assert_serves(&server, "unread write responses").await;
 }
 
 #[tokio::test]
 async fn unread_lists_of_lease_keys_take_bounded_memory() {
-    let folder = TempDir::new("unread-lease-keys");
+    let dir = TempDir::new("unread-lease-keys");
     let request = pb::LeaseTimeToLiveRequest { id: 1, keys: true }.encode_to_vec();
-    let (server, mut stalled) = flood_unread(&folder, ask::TIME_TO_LIVE, &request).await;
+    let (server, mut stalled) = flood_unread(&dir, request::TIME_TO_LIVE, &request).await;
     std::iter::from_fn(|| stalled.receive()).filter(|frame| frame.kind == DATA).nth(399);
     let peak_mib = server.memory_peak_kib() >> 10;
     assert!(peak_mib < 2800, "3200 MiB of responses made the member grow to {peak_mib} MiB");
@@ -206,13 +206,13 @@ async fn unread_lists_of_lease_keys_take_bounded_memory() {
 /// Each stream repeats a 4,000-byte field of the dynamic table 1,000 times.
 #[tokio::test]
 async fn a_connection_whose_open_streams_exhaust_the_budget_is_closed() {
-    let folder = TempDir::new("open-streams");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    let open = |stream, more: &[u8]| frame(HEADERS, 4, stream, &[&call(stream, ask::RANGE, &[])[9..], more].concat());
+    let dir = TempDir::new("open-streams");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let open = |stream, more: &[u8]| frame(HEADERS, 4, stream, &[&call(stream, request::RANGE, &[])[9..], more].concat());
     let mut connection = RawConnection::open(&server.client_address());
     connection.send(&open(1, &[&b"\x40\x01x\x7f\xa1\x1e"[..], &[b'v'; 4000]].concat()));
     connection.send(&(1..=300).flat_map(|n| open(2 * n + 1, &[0xbe; 1000])).collect::<Vec<_>>());
-    connection.send(&[call(1001, ask::RANGE, &[]), message_frames(1001, false, &[], true)].concat());
+    connection.send(&[call(1001, request::RANGE, &[]), message_frames(1001, false, &[], true)].concat());
     let last = connection.until(|frame| frame.kind == GOAWAY || frame.stream == 1001);
     assert!(last.payload.ends_with(b"too_many_streams_or_headers"), "{last:?}");
     assert_serves(&server, "many streams").await;
@@ -221,24 +221,24 @@ async fn a_connection_whose_open_streams_exhaust_the_budget_is_closed() {
 #[tokio::test]
 async fn unread_responses_delay_reads_instead_of_piling_up() {
     const READS: u32 = 1000;
-    let folder = TempDir::new("unread-responses");
-    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    let wire = Wire::connect(&server.client_url()).await;
-    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k", &"v".repeat(1_400_000))).await.expect("put failed");
+    let dir = TempDir::new("unread-responses");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let client = Wire::connect(&server.client_url()).await;
+    let _: pb::PutResponse = client.unary(request::PUT, &request::put("k", &"v".repeat(1_400_000))).await.expect("put failed");
     // Identical Ranges share one response, but Txns do not.
-    let get = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(ask::get("k"))) };
-    let txn = ask::txn(vec![], vec![get], vec![]);
+    let get = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(request::get("k"))) };
+    let txn = request::txn(vec![], vec![get], vec![]);
     let read =
-        |n| [call(2 * n + 1, ask::TXN, &[]), message_frames(2 * n + 1, false, &txn.encode_to_vec(), true)].concat();
+        |n| [call(2 * n + 1, request::TXN, &[]), message_frames(2 * n + 1, false, &txn.encode_to_vec(), true)].concat();
     let mut connection = RawConnection::open(&server.client_address());
     connection.send(&[stream_window(0), (0..READS).flat_map(read).collect()].concat());
     // This read has a small response, but too many operations to overtake the others on the network thread.
-    let count = pb::RangeRequest { count_only: true, ..ask::get("k") };
+    let count = pb::RangeRequest { count_only: true, ..request::get("k") };
     let count = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(count)) };
-    let (last, marker) = (2 * READS + 1, ask::txn(vec![], vec![count; 8], vec![]).encode_to_vec());
-    connection.send(&[call(last, ask::TXN, &[]), message_frames(last, false, &marker, true)].concat());
+    let (last, marker) = (2 * READS + 1, request::txn(vec![], vec![count; 8], vec![]).encode_to_vec());
+    connection.send(&[call(last, request::TXN, &[]), message_frames(last, false, &marker, true)].concat());
     connection.until(|frame| frame.stream == last);
-    let other: pb::TxnResponse = wire.unary(ask::TXN, &txn).await.expect("another connection is served");
+    let other: pb::TxnResponse = client.unary(request::TXN, &txn).await.expect("another connection is served");
     assert_eq!(other.responses.len(), 1);
 
     connection.send(&stream_window(RawConnection::WINDOW_MAX));

@@ -2,9 +2,9 @@
 //!
 //! `tests/testdata/log_events.txt` lists the expected lines. The session also runs against Go etcd to validate that list.
 
-use crate::tools::{ask, our_etcdctl, words};
-use oxetcd_tests::cluster::Seats;
-use oxetcd_tests::places::{Reference, our_etcd, read_source};
+use crate::tools::{run_tool, our_etcdctl, split_args};
+use oxetcd_tests::cluster::TestCluster;
+use oxetcd_tests::paths::{Reference, oxetcd_binary, read_source};
 use oxetcd_tests::process::Launch;
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::{net, web};
@@ -56,30 +56,30 @@ impl Event {
     }
 }
 
-fn wait_for(seats: &Seats, n: usize, text: &str) {
-    assert!(seats.server(n).wait_for_log(text, TIMEOUT), "no {text:?} in\n{}", seats.logs());
+fn wait_for(cluster: &TestCluster, n: usize, text: &str) {
+    assert!(cluster.server(n).wait_for_log(text, TIMEOUT), "no {text:?} in\n{}", cluster.logs());
 }
 
 /// Stops a member and returns its whole log.
-fn stop(seats: &mut Seats, n: usize) -> String {
-    let mut server = seats.taken(n);
+fn stop(cluster: &mut TestCluster, n: usize) -> String {
+    let mut server = cluster.take_server(n);
     server.signal(rustix::process::Signal::TERM);
-    server.ended();
+    server.wait_for_exit();
     assert!(server.wait_for_log("closed etcd server", TIMEOUT), "{}", server.log());
     server.log()
 }
 
 /// Runs the session and returns the logs of all members.
 async fn session(program: &Path) -> String {
-    let folder = TempDir::for_cluster("log-events");
-    let mut seats = Seats::found(&[program.to_owned()], folder.path(), FLAGS);
-    let endpoint = seats.url(0);
+    let dir = TempDir::for_cluster("log-events");
+    let mut cluster = TestCluster::bootstrap(&[program.to_owned()], dir.path(), FLAGS);
+    let endpoint = cluster.url(0);
     let run = |line: &str, input: &[u8], code: i32| {
-        let arguments = words(&format!("--endpoints={endpoint} --command-timeout=100s {line}"));
-        let said = ask(&our_etcdctl(), folder.path(), &[], &arguments, input);
-        assert_eq!(said.code, Some(code), "{line}: {said:?}");
+        let arguments = split_args(&format!("--endpoints={endpoint} --command-timeout=100s {line}"));
+        let output = run_tool(&our_etcdctl(), dir.path(), &[], &arguments, input);
+        assert_eq!(output.code, Some(code), "{line}: {output:?}");
     };
-    wait_for(&seats, 0, "updated storage version");
+    wait_for(&cluster, 0, "updated storage version");
 
     for (line, code) in [
         ("user add root:root", 0),
@@ -104,34 +104,34 @@ async fn session(program: &Path) -> String {
     run("user passwd root --interactive=false", b"new\n", 0);
 
     run("put large", &vec![b'v'; 1_200_000], 1);
-    assert_eq!(web::send(&seats.server(0).client_address(), "GET", "/health", &[], "").status, 503);
+    assert_eq!(web::send(&cluster.server(0).client_address(), "GET", "/health", &[], "").status, 503);
     run("alarm disarm", b"", 0);
 
     // Enough entries that a new member needs a database snapshot.
     for _ in 0..30 {
-        seats.put_soon(0, "key").await;
+        cluster.put_with_retry(0, "key").await;
     }
     run("compaction 20 --physical", b"", 0);
     run("defrag", b"", 0);
     run("snapshot save backup.db", b"", 0);
-    wait_for(&seats, 0, "saved snapshot to disk");
+    wait_for(&cluster, 0, "saved snapshot to disk");
 
-    let second = seats.join_as(0, Launch::new(program, &folder.join("m2")).with_flags(FLAGS), true).await;
-    seats.promote(second, 0).await;
-    seats.readdress(second, 0).await;
-    seats.let_lead(second).await;
-    seats.agree().await;
-    let mut logs = stop(&mut seats, 0);
-    wait_for(&seats, second, "peer became inactive");
-    seats.start(0);
-    seats.let_lead(0).await;
-    wait_for(&seats, 0, "finished peer corruption check");
-    wait_for(&seats, 0, "finished compaction hash check");
-    logs += &seats.remove(second, 0).await;
+    let second = cluster.join_as(0, Launch::new(program, &dir.join("m2")).with_flags(FLAGS), true).await;
+    cluster.promote(second, 0).await;
+    cluster.cycle_peer_urls(second, 0).await;
+    cluster.ensure_leader(second).await;
+    cluster.assert_consistent().await;
+    let mut logs = stop(&mut cluster, 0);
+    wait_for(&cluster, second, "peer became inactive");
+    cluster.start(0);
+    cluster.ensure_leader(0).await;
+    wait_for(&cluster, 0, "finished peer corruption check");
+    wait_for(&cluster, 0, "finished compaction hash check");
+    logs += &cluster.remove(second, 0).await;
 
     run("downgrade enable 3.6", b"", 0);
-    wait_for(&seats, 0, "The server is ready to downgrade");
-    logs + &stop(&mut seats, 0)
+    wait_for(&cluster, 0, "The server is ready to downgrade");
+    logs + &stop(&mut cluster, 0)
 }
 
 /// Runs the session, and checks that its logs have the listed events. Returns the log lines.
@@ -151,7 +151,7 @@ fn check(program: &Path, is_go: bool) -> Vec<Map<String, Value>> {
 
 #[test]
 fn operator_events_are_logged_as_in_go() {
-    for line in check(&our_etcd(), false) {
+    for line in check(&oxetcd_binary(), false) {
         assert!(!line.keys().any(|field| field.contains('_')), "field names use hyphens: {line:?}");
     }
 }

@@ -3,8 +3,8 @@
 use crate::TIMEOUT;
 use api::pb::etcdserverpb as pb;
 use bytes::{Buf as _, Bytes, BytesMut};
-use oxetcd_tests::ask::{self, Op as _};
-use oxetcd_tests::places::our_etcd;
+use oxetcd_tests::request::{self, Op as _};
+use oxetcd_tests::paths::oxetcd_binary;
 use oxetcd_tests::process::{Launch, Proxy, Server};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
@@ -71,62 +71,62 @@ impl Stalled {
 }
 
 /// Writes 8 MB below `k/`, always to the same keys, and returns the revision.
-pub async fn overwrite(wire: &Wire) -> i64 {
+pub async fn overwrite(client: &Wire) -> i64 {
     let (value, mut revision) = ("v".repeat(10_000), 0);
     for first in (0..KEYS).step_by(100) {
-        let puts = (first..first + 100).map(|n| ask::put(&format!("k/{n:03}"), &value).op()).collect();
-        let written: pb::TxnResponse = wire.unary(ask::TXN, &ask::txn(vec![], puts, vec![])).await.expect("put failed");
+        let puts = (first..first + 100).map(|n| request::put(&format!("k/{n:03}"), &value).op()).collect();
+        let written: pb::TxnResponse = client.unary(request::TXN, &request::txn(vec![], puts, vec![])).await.expect("put failed");
         revision = written.header.expect("missing response header").revision;
     }
     revision
 }
 
 /// Overwrites and compacts, which leaves the live size unchanged.
-async fn churn(wire: &Wire, rounds: usize) {
+async fn churn(client: &Wire, rounds: usize) {
     for _ in 0..rounds {
-        let compact = pb::CompactionRequest { revision: overwrite(wire).await, physical: true };
-        let _: pb::CompactionResponse = wire.unary(ask::COMPACT, &compact).await.expect("compaction failed");
+        let compact = pb::CompactionRequest { revision: overwrite(client).await, physical: true };
+        let _: pb::CompactionResponse = client.unary(request::COMPACT, &compact).await.expect("compaction failed");
     }
 }
 
-async fn start(folder: &TempDir) -> (Server, Wire) {
-    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[QUOTA]).start();
-    let wire = Wire::connect(&server.client_url()).await;
-    churn(&wire, 1).await;
-    (server, wire)
+async fn start(dir: &TempDir) -> (Server, Wire) {
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[QUOTA]).start();
+    let client = Wire::connect(&server.client_url()).await;
+    churn(&client, 1).await;
+    (server, client)
 }
 
 fn assert_complete(mut snapshot: Vec<pb::SnapshotResponse>) {
     let digest = snapshot.pop().expect("the snapshot stream has no digest").blob;
-    let image: Vec<u8> = snapshot.iter().map(|message| &message.blob[..]).collect::<Vec<_>>().concat();
-    assert!(image.len() > KEYS * 10_000 && Sha256::digest(&image)[..] == digest);
+    let snapshot: Vec<u8> = snapshot.iter().map(|message| &message.blob[..]).collect::<Vec<_>>().concat();
+    assert!(snapshot.len() > KEYS * 10_000 && Sha256::digest(&snapshot)[..] == digest);
 }
 
 #[tokio::test]
 async fn unread_streams_take_no_threads_and_do_not_block_a_backup() {
-    let folder = TempDir::new("unread-many");
-    let (server, wire) = start(&folder).await;
+    let dir = TempDir::new("unread-many");
+    let (server, client) = start(&dir).await;
     let (unread, mut stalled) = (Unread::connect(&server.client_address()).await, Vec::new());
     let threads = || std::fs::read_dir(format!("/proc/{}/task", server.pid())).expect("failed to list the directory").count();
     let before = threads();
     for _ in 0..300 {
-        stalled.push(unread.open(ask::RANGE_STREAM, &ask::everything(), "").await);
+        stalled.push(unread.open(request::RANGE_STREAM, &request::all_keys(), "").await);
     }
     assert!(threads() < before + 10, "{before} threads became {}", threads());
-    let (snapshot, end) = wire.collect(ask::SNAPSHOT, &pb::SnapshotRequest {}).await;
+    let (snapshot, end) = client.collect(request::SNAPSHOT, &pb::SnapshotRequest {}).await;
     end.expect("the snapshot stream failed");
     assert_complete(snapshot);
 
-    let small = |wire: Wire| async move {
+    let small = |client: Wire| async move {
         let (chunks, end) =
-            wire.collect::<_, pb::RangeStreamResponse>(ask::RANGE_STREAM, &ask::range("k/", "k/003")).await;
+            client.collect::<_, pb::RangeStreamResponse>(request::RANGE_STREAM, &request::range("k/", "k/003")).await;
         end.map(|()| chunks.into_iter().flat_map(|chunk| chunk.range_response).map(|r| r.kvs.len()).sum::<usize>())
     };
-    let calls: tokio::task::JoinSet<_> = std::iter::repeat_n(wire.clone(), 500).map(small).collect();
+    let calls: tokio::task::JoinSet<_> = std::iter::repeat_n(client.clone(), 500).map(small).collect();
     assert!(calls.join_all().await.into_iter().all(|keys| keys.expect("the request was rejected") == 3));
 
     // Later writes are not part of a stream that has started.
-    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("later", "v")).await.expect("put failed");
+    let _: pb::PutResponse = client.unary(request::PUT, &request::put("later", "v")).await.expect("put failed");
     let (chunks, error) = stalled.remove(0).finish::<pb::RangeStreamResponse>().await;
     let keys = chunks.into_iter().flat_map(|chunk| chunk.range_response).flat_map(|chunk| chunk.kvs).count();
     assert_eq!((keys, error.as_str()), (KEYS, ""));
@@ -134,15 +134,15 @@ async fn unread_streams_take_no_threads_and_do_not_block_a_backup() {
 
 #[tokio::test]
 async fn unread_ranges_and_watches_do_not_exhaust_the_quota() {
-    let folder = TempDir::new("unread-ranges");
-    let (server, wire) = start(&folder).await;
+    let dir = TempDir::new("unread-ranges");
+    let (server, client) = start(&dir).await;
     let unread = Unread::connect(&server.client_address()).await;
-    let stream = unread.open(ask::RANGE_STREAM, &ask::everything(), "").await;
-    let range = unread.open(ask::RANGE, &ask::everything(), "").await;
-    let start_revision = overwrite(&wire).await - 7;
-    let history = ask::create(pb::WatchCreateRequest { start_revision, ..ask::watch("k/", "k0") });
-    let _watch = unread.open(ask::WATCH, &history, "").await;
-    churn(&wire, 9).await;
+    let stream = unread.open(request::RANGE_STREAM, &request::all_keys(), "").await;
+    let range = unread.open(request::RANGE, &request::all_keys(), "").await;
+    let start_revision = overwrite(&client).await - 7;
+    let history = request::create(pb::WatchCreateRequest { start_revision, ..request::watch("k/", "k0") });
+    let _watch = unread.open(request::WATCH, &history, "").await;
+    churn(&client, 9).await;
     let (_, error) = stream.finish::<pb::RangeStreamResponse>().await;
     assert_eq!(error, "etcdserver: mvcc: required revision has been compacted");
     assert_eq!(range.finish::<pb::RangeResponse>().await.0[0].kvs.len(), KEYS);
@@ -150,13 +150,13 @@ async fn unread_ranges_and_watches_do_not_exhaust_the_quota() {
 
 #[tokio::test]
 async fn an_unread_snapshot_does_not_exhaust_the_quota_and_can_be_finished() {
-    let folder = TempDir::new("unread-snapshot");
-    let (server, wire) = start(&folder).await;
+    let dir = TempDir::new("unread-snapshot");
+    let (server, client) = start(&dir).await;
     let stalled =
-        Unread::connect(&server.client_address()).await.open(ask::SNAPSHOT, &pb::SnapshotRequest {}, "").await;
-    churn(&wire, 3).await;
+        Unread::connect(&server.client_address()).await.open(request::SNAPSHOT, &pb::SnapshotRequest {}, "").await;
+    churn(&client, 3).await;
     assert!(server.wait_for_log("spooled database snapshot", TIMEOUT), "{}", server.log());
-    churn(&wire, 6).await;
+    churn(&client, 6).await;
     let (snapshot, error) = stalled.finish().await;
     assert_eq!(error, "");
     assert_complete(snapshot);
@@ -164,16 +164,16 @@ async fn an_unread_snapshot_does_not_exhaust_the_quota_and_can_be_finished() {
 
 #[tokio::test]
 async fn unread_streams_do_not_stall_other_clients_of_a_proxy() {
-    let folder = TempDir::new("unread-proxy");
-    let (server, _) = start(&folder).await;
+    let dir = TempDir::new("unread-proxy");
+    let (server, _) = start(&dir).await;
     let proxy = proxy_of(&server);
     let (unread, mut stalled) = (Unread::connect(proxy.address()).await, Vec::new());
     let calls = async {
         // Each stalled stream fills its 1 MiB window on the proxy's single connection to the member.
         for _ in 0..16 {
-            stalled.push(unread.open(ask::RANGE_STREAM, &ask::everything(), "").await);
+            stalled.push(unread.open(request::RANGE_STREAM, &request::all_keys(), "").await);
         }
-        Wire::connect(&proxy.url()).await.unary::<_, pb::RangeResponse>(ask::RANGE, &ask::everything()).await
+        Wire::connect(&proxy.url()).await.unary::<_, pb::RangeResponse>(request::RANGE, &request::all_keys()).await
     };
     let all = tokio::time::timeout(TIMEOUT, calls).await.expect("the proxy is not stalled");
     assert_eq!(all.expect("range request failed").kvs.len(), KEYS);
@@ -181,5 +181,5 @@ async fn unread_streams_do_not_stall_other_clients_of_a_proxy() {
 
 pub fn proxy_of(server: &Server) -> Proxy {
     let endpoints = format!("--endpoints={}", server.client_address());
-    Proxy::start(&our_etcd(), "grpc-proxy", &[&endpoints], "started gRPC proxy")
+    Proxy::start(&oxetcd_binary(), "grpc-proxy", &[&endpoints], "started gRPC proxy")
 }

@@ -46,11 +46,11 @@ fn each_listener_serves_only_its_own_paths() {
                 "{scheme}, {}",
                 etcd.display()
             );
-            says(&our_etcdctl(), pki.folder.path(), &server.client_url(), &pki.shows(&pki.client), "put a b");
+            ctl_ok(&our_etcdctl(), pki.dir.path(), &server.client_url(), &pki.client_flags(&pki.client), "put a b");
             for port in [http, metrics].into_iter().filter(|_| !is_tls) {
                 let address = format!("127.0.0.1:{port}");
                 let h2c = block_on(oxetcd_tests::http::post(&address, "/metrics", &[], Default::default()));
-                assert_ne!(h2c.map(|answer| answer.status), Ok(200), "{}", etcd.display());
+                assert_ne!(h2c.map(|response| response.status), Ok(200), "{}", etcd.display());
             }
         }
     }
@@ -58,11 +58,11 @@ fn each_listener_serves_only_its_own_paths() {
 
 #[test]
 fn unclean_paths_and_wrapped_base64_are_handled_as_in_go() {
-    let folder = TempDir::new("http-spelling");
+    let dir = TempDir::new("http-spelling");
     for (n, etcd) in programs("etcd").iter().enumerate() {
         let metrics = format!("127.0.0.1:{}", free_port());
         let flag = format!("--listen-metrics-urls=http://{metrics}");
-        let server = Launch::new(etcd, &folder.join(&format!("data{n}"))).with_flags(&[&flag]).start();
+        let server = Launch::new(etcd, &dir.join(&format!("data{n}"))).with_flags(&[&flag]).start();
         let client = server.client_address();
         for (address, method, path, location) in [
             (&client, "POST", "//v3/kv/range", "/v3/kv/range"),
@@ -82,15 +82,15 @@ fn unclean_paths_and_wrapped_base64_are_handled_as_in_go() {
 #[test]
 fn files_can_be_pipes() {
     let pki = Pki::new("tls-pipes");
-    let folder = pki.folder.path();
+    let dir = pki.dir.path();
     let (crl, jwt) = (pki.ca.revoke("list", &[]), source("tests/testdata/jwt/ed.key"));
-    let mut launch = pki.launch(&our_etcd(), "data", &[]);
+    let mut launch = pki.launch(&oxetcd_binary(), "data", &[]);
     // Client and peer listeners share the three pipes.
     let script = format!(
         "cd '{}'; exec 3< <(cat server.crt) 4< <(cat server.key) 5< <(cat etcd-ca.crt); exec \"$@\" \
          --{{,peer-}}cert-file=/dev/fd/3 --{{,peer-}}key-file=/dev/fd/4 --{{,peer-}}trusted-ca-file=/dev/fd/5 \
          --client-crl-file=<(cat '{}') --auth-token=jwt,sign-method=EdDSA,priv-key=<(cat '{}')",
-        folder.display(),
+        dir.display(),
         crl.display(),
         jwt.display()
     );
@@ -103,7 +103,7 @@ fn files_can_be_pipes() {
         "rm -f fifo; mkfifo fifo; cat etcd-ca.crt > fifo & \"$@\" --cacert fifo --cert client.crt --key client.key",
     ] {
         let mut command = Command::new("bash");
-        command.current_dir(folder).args(["-c", line, "bash"]).arg(our_etcdctl());
+        command.current_dir(dir).args(["-c", line, "bash"]).arg(our_etcdctl());
         command.args(["--endpoints", &server.client_url(), "--command-timeout=60s", "put", "a", "b"]);
         let output = run_with_input(&mut command, &pair);
         assert_eq!(text(&output.stdout), "OK\n", "{line}: {}", text(&output.stderr));
@@ -118,30 +118,30 @@ fn files_can_be_pipes() {
 #[test]
 fn unusable_settings_that_go_ignores_do_not_prevent_a_start() {
     let pki = Pki::new("tls-ignored");
-    let (etcdctl, folder) = (our_etcdctl(), pki.folder.path());
+    let (etcdctl, dir) = (our_etcdctl(), pki.dir.path());
     for (n, etcd) in programs("etcd").iter().enumerate() {
         let missing = ["--cert-file=no-such-file", "--key-file=no-such-file"];
-        let server = Launch::new(etcd, &pki.folder.join(&format!("plain{n}"))).with_flags(&missing).start();
-        assert_eq!(says(&etcdctl, folder, &server.client_url(), &["--cacert=/dev/null".into()], "put a b"), "OK\n");
+        let server = Launch::new(etcd, &pki.dir.join(&format!("plain{n}"))).with_flags(&missing).start();
+        assert_eq!(ctl_ok(&etcdctl, dir, &server.client_url(), &["--cacert=/dev/null".into()], "put a b"), "OK\n");
     }
 }
 
 #[test]
-fn auto_tls_overrides_certificate_checks_that_nobody_could_pass() {
+fn auto_tls_disables_unsatisfiable_client_cert_auth() {
     let pki = Pki::new("tls-auto-auth");
     let peer_ca = format!("--peer-trusted-ca-file={}", pki.ca.file());
     let flags = ["--auto-tls", "--client-cert-auth", "--peer-auto-tls", "--peer-client-cert-auth", &peer_ca];
-    let binaries = [our_etcd(), programs("etcd").pop().unwrap()];
-    let seats =
-        Seats::found_placed(&binaries, pki.folder.path(), |_, launch| launch.with_tls(true, true).with_flags(&flags));
-    let (etcdctl, folder, anonymous) = (our_etcdctl(), pki.folder.path(), ["--insecure-skip-tls-verify".to_owned()]);
-    assert_eq!(says(&etcdctl, folder, &seats.url(0), &anonymous, "put a b"), "OK\n");
-    logs(seats.server(0), "ignoring client certificate authentication because auto TLS is enabled");
+    let binaries = [oxetcd_binary(), programs("etcd").pop().unwrap()];
+    let cluster =
+        TestCluster::bootstrap_with(&binaries, pki.dir.path(), |_, launch| launch.with_tls(true, true).with_flags(&flags));
+    let (etcdctl, dir, anonymous) = (our_etcdctl(), pki.dir.path(), ["--insecure-skip-tls-verify".to_owned()]);
+    assert_eq!(ctl_ok(&etcdctl, dir, &cluster.url(0), &anonymous, "put a b"), "OK\n");
+    assert_logged(cluster.server(0), "ignoring client certificate authentication because auto TLS is enabled");
 
     // Clients can pass a check against an explicit CA, so that one stays in force.
     let flags = ["--auto-tls".to_owned(), format!("--trusted-ca-file={}", pki.ca.file())];
-    let server = pki.launch(&our_etcd(), "guarded", &flags).start();
-    kept_out(&etcdctl, folder, &server.client_url(), &anonymous, "get a");
+    let server = pki.launch(&oxetcd_binary(), "guarded", &flags).start();
+    assert_connection_fails(&etcdctl, dir, &server.client_url(), &anonymous, "get a");
 }
 
 #[test]
@@ -156,8 +156,8 @@ fn a_client_may_offer_only_p521_for_key_exchange() {
 }
 
 /// Adds `MODE PATH` for every entry under `dir`. Numbered files are listed by their extension.
-fn list_modes(folder: &Path, prefix: &str, modes: &mut BTreeSet<String>) {
-    for entry in std::fs::read_dir(folder).unwrap().map(Result::unwrap) {
+fn list_modes(dir: &Path, prefix: &str, modes: &mut BTreeSet<String>) {
+    for entry in std::fs::read_dir(dir).unwrap().map(Result::unwrap) {
         let (name, metadata) = (entry.file_name().into_string().unwrap(), entry.metadata().unwrap());
         let name =
             if name.starts_with(|c: char| c.is_ascii_digit()) { name.rsplit('.').next().unwrap() } else { &name };
@@ -172,9 +172,9 @@ fn list_modes(folder: &Path, prefix: &str, modes: &mut BTreeSet<String>) {
 fn new_files_have_the_same_modes_as_in_go() {
     let without_umask = ["bash", "-c", "umask 0; exec \"$@\"", "bash"].map(str::to_owned);
     for etcd in programs("etcd") {
-        let folder = TempDir::new("modes");
-        let log = format!("--log-outputs=stderr,{}", folder.join("log").display());
-        let mut launch = Launch::new(&etcd, &folder.join("data")).with_flags(&["--peer-auto-tls", &log]);
+        let dir = TempDir::new("modes");
+        let log = format!("--log-outputs=stderr,{}", dir.join("log").display());
+        let mut launch = Launch::new(&etcd, &dir.join("data")).with_flags(&["--peer-auto-tls", &log]);
         launch.wrapper = without_umask.to_vec();
         let server = launch.start();
         let endpoints = format!("--endpoints={}", server.client_url());
@@ -184,13 +184,13 @@ fn new_files_have_the_same_modes_as_in_go() {
             ("etcdutl", "snapshot restore backup --data-dir=restored".to_owned()),
         ] {
             let tool = etcd.with_file_name(tool).display().to_string();
-            let arguments = [&without_umask[1..], &[tool], &tools::words(&line)].concat();
-            let said = ask(Path::new("bash"), folder.path(), &[], &arguments, b"");
-            assert_eq!(said.code, Some(0), "{line}: {said:?}");
+            let arguments = [&without_umask[1..], &[tool], &tools::split_args(&line)].concat();
+            let output = run_tool(Path::new("bash"), dir.path(), &[], &arguments, b"");
+            assert_eq!(output.code, Some(0), "{line}: {output:?}");
         }
         server.stop();
         let mut modes = BTreeSet::new();
-        list_modes(folder.path(), "", &mut modes);
+        list_modes(dir.path(), "", &mut modes);
         // Everything that holds keys, values or secrets is private. A `.snap` file holds only the membership.
         modes.retain(|line| {
             !line.starts_with("600 ") && !line.starts_with("700 ") && line != "666 data/member/snap/snap"

@@ -1,7 +1,7 @@
 //! Shared helpers for testing the command-line tools: locating binaries, running commands and normalizing their output.
 #![allow(dead_code, reason = "each test binary uses only some of these helpers")]
 
-use oxetcd_tests::places::built;
+use oxetcd_tests::paths::build_binaries;
 use oxetcd_tests::process::{run_with_input, text};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -23,11 +23,11 @@ pub fn our_etcdutl() -> PathBuf {
 
 fn tools() -> PathBuf {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| built(&["etcdctl", "etcdutl"])).clone()
+    BUILT.get_or_init(|| build_binaries(&["etcdctl", "etcdutl"])).clone()
 }
 
 /// Splits a command line into arguments at spaces outside single quotes.
-pub fn words(line: &str) -> Vec<String> {
+pub fn split_args(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut quoted = false;
@@ -47,35 +47,35 @@ pub fn words(line: &str) -> Vec<String> {
 
 /// Exit code, stdout and stderr of a tool.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Said {
+pub struct ToolOutput {
     pub code: Option<i32>,
     pub out: String,
     pub err: String,
 }
 
 /// Runs a tool in `dir` with the given environment variables, arguments and stdin.
-pub fn ask(program: &Path, folder: &Path, variables: &[(&str, &str)], arguments: &[String], input: &[u8]) -> Said {
+pub fn run_tool(program: &Path, dir: &Path, variables: &[(&str, &str)], arguments: &[String], input: &[u8]) -> ToolOutput {
     // Pass the variables through `env`, because the harness removes `ETCD*` variables from the command.
     let mut command = Command::new("env");
-    command.current_dir(folder).args(variables.iter().map(|(name, value)| format!("{name}={value}")));
+    command.current_dir(dir).args(variables.iter().map(|(name, value)| format!("{name}={value}")));
     command.arg(program).args(arguments);
     let output = run_with_input(&mut command, input);
-    Said { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
+    ToolOutput { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
 }
 
 /// Number of the signal that a process receives when it writes to a closed pipe.
 pub const SIGPIPE: i32 = 13;
 
 /// Runs a tool with closed pipes as stdout and stderr. Returns the signal that killed it, if any.
-pub fn unread(program: &Path, folder: &Path, line: &str) -> Option<i32> {
-    let unread = || std::io::pipe().expect("failed to create a pipe").1;
+pub fn run_with_closed_output(program: &Path, dir: &Path, line: &str) -> Option<i32> {
+    let closed_pipe = || std::io::pipe().expect("failed to create a pipe").1;
     let mut command = Command::new(program);
-    command.current_dir(folder).args(words(line)).stdin(Stdio::null()).stdout(unread()).stderr(unread());
+    command.current_dir(dir).args(split_args(line)).stdin(Stdio::null()).stdout(closed_pipe()).stderr(closed_pipe());
     command.status().expect("failed to run the command").signal()
 }
 
 /// Transient errors during a leader election, which a machine stall can trigger at any time.
-const BETWEEN_LEADERS: [&str; 4] = [
+const ELECTION_ERRORS: [&str; 4] = [
     "context deadline exceeded",
     "etcdserver: leader changed",
     "etcdserver: no leader",
@@ -83,35 +83,35 @@ const BETWEEN_LEADERS: [&str; 4] = [
 ];
 
 /// Runs a command, retrying on errors caused by a leader election. Use it in cluster tests that are not about elections.
-pub fn insist(mut run: impl FnMut() -> Said) -> Said {
-    let end = Instant::now() + PATIENCE;
+pub fn retry_on_election(mut run: impl FnMut() -> ToolOutput) -> ToolOutput {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let said = run();
-        let early = said.code != Some(0) && BETWEEN_LEADERS.iter().any(|text| said.err.contains(text));
-        if !early || Instant::now() >= end {
-            return said;
+        let output = run();
+        let retry = output.code != Some(0) && ELECTION_ERRORS.iter().any(|text| output.err.contains(text));
+        if !retry || Instant::now() >= deadline {
+            return output;
         }
     }
 }
 
 /// Runs `member add` and returns its stdout. Retries on `unhealthy cluster`, which occurs until the peers have been connected for 5 s.
-pub fn added(mut add: impl FnMut() -> Said) -> String {
-    until("member add to succeed", || {
-        let said = add();
-        let early = said.err.contains("unhealthy cluster");
-        assert!(early || said.code == Some(0), "{said:?}");
-        (!early).then_some(said.out)
+pub fn retry_member_add(mut add: impl FnMut() -> ToolOutput) -> String {
+    wait_until("member add to succeed", || {
+        let output = add();
+        let retry = output.err.contains("unhealthy cluster");
+        assert!(retry || output.code == Some(0), "{output:?}");
+        (!retry).then_some(output.out)
     })
 }
 
 /// Parses the member IDs from the output of `member list -w table`.
-pub fn ids(table: &str) -> Vec<u64> {
+pub fn member_ids(table: &str) -> Vec<u64> {
     let cell = |line: &str| line.split(['│', '|']).nth(1).map(|cell| cell.trim().to_owned());
     table.lines().filter_map(|line| u64::from_str_radix(&cell(line)?, 16).ok()).collect()
 }
 
 /// Returns the leader's endpoint, if present, from the output of `endpoint status -w json`.
-pub fn leader(statuses: &str) -> Option<String> {
+pub fn leader_endpoint(statuses: &str) -> Option<String> {
     let statuses: Vec<serde_json::Value> = serde_json::from_str(statuses).expect("invalid JSON");
     let leads = |status: &serde_json::Value| status["leader"] == status["header"]["member_id"];
     let found = statuses.iter().find(|entry| leads(&entry["Status"]))?;
@@ -122,28 +122,28 @@ pub fn leader(statuses: &str) -> Option<String> {
 pub const HINT: &str = "hint: ";
 
 /// Removes hint lines, which Go's tools do not print.
-pub fn without_hints(said: &str) -> String {
-    said.split_inclusive('\n').filter(|line| !line.starts_with(HINT)).collect()
+pub fn without_hints(output: &str) -> String {
+    output.split_inclusive('\n').filter(|line| !line.starts_with(HINT)).collect()
 }
 
 /// Removes hints and masks IDs, timestamps, durations and addresses. `names` maps run-specific strings to placeholders.
-pub fn plain(said: &str, names: &[(String, &str)]) -> String {
-    let mut said = without_hints(said);
+pub fn mask_output(output: &str, names: &[(String, &str)]) -> String {
+    let mut output = without_hints(output);
     for (text, name) in names {
-        said = said.replace(text, name);
+        output = output.replace(text, name);
     }
-    said = between(&said, "\"ts\":\"", "\"");
-    said = between(&said, "LocalAddr: '", "'");
-    said = between(&said, ",\"stacktrace\":\"", "\"");
-    said = between(&said, "etcd-endpoints://0x", "/").replace("etcd-endpoints://0x/", "etcd-endpoints://");
+    output = remove_between(&output, "\"ts\":\"", "\"");
+    output = remove_between(&output, "LocalAddr: '", "'");
+    output = remove_between(&output, ",\"stacktrace\":\"", "\"");
+    output = remove_between(&output, "etcd-endpoints://0x", "/").replace("etcd-endpoints://0x/", "etcd-endpoints://");
     let mut out = String::new();
     let mut word = String::new();
-    for c in said.chars().chain(['\n']) {
+    for c in output.chars().chain(['\n']) {
         if c.is_ascii_alphanumeric() || matches!(c, '.' | 'µ') {
             word.push(c);
             continue;
         }
-        out += plain_word(&word);
+        out += mask_word(&word);
         word.clear();
         // Collapse padding and borders, because a table's width depends on its longest ID.
         if !(out.ends_with(c) && matches!(c, '─' | ' ')) {
@@ -154,7 +154,7 @@ pub fn plain(said: &str, names: &[(String, &str)]) -> String {
     out
 }
 
-fn plain_word(word: &str) -> &str {
+fn mask_word(word: &str) -> &str {
     const ID_DIGITS: usize = 14;
     let is_id = word.len() >= ID_DIGITS && word.bytes().all(|b| b.is_ascii_hexdigit());
     // Ignore a trailing period, because a duration may end a sentence.
@@ -169,7 +169,7 @@ fn plain_word(word: &str) -> &str {
 }
 
 /// Removes the text between each `before` and the next `after`.
-fn between(text: &str, before: &str, after: &str) -> String {
+fn remove_between(text: &str, before: &str, after: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
     while let Some(at) = rest.find(before) {
@@ -181,46 +181,46 @@ fn between(text: &str, before: &str, after: &str) -> String {
 }
 
 /// Removes timestamps, bbolt log lines, Go stack traces, hints and oxetcd's restore warning from etcdutl's stderr.
-pub fn told(said: Said) -> Said {
+pub fn normalize_etcdutl(output: ToolOutput) -> ToolOutput {
     let is_trace = |line: &str| {
         line.starts_with('\t')
             || ["go.etcd.io/", "github.com/", "main.", "runtime."].iter().any(|p| line.starts_with(p))
     };
-    let lines = said.err.lines().filter(|line| !line.contains("bbolt") && !line.starts_with("WARNING: "));
+    let lines = output.err.lines().filter(|line| !line.contains("bbolt") && !line.starts_with("WARNING: "));
     let lines = lines.filter(|line| !line.starts_with(HINT));
     let lines = lines.filter(|line| !is_trace(line)).map(|line| {
         let (stamp, rest) = line.split_once('\t').unwrap_or(("", line));
         if stamp.ends_with('Z') { rest.to_owned() } else { line.to_owned() }
     });
-    Said { err: lines.collect::<Vec<_>>().join("\n"), ..said }
+    ToolOutput { err: lines.collect::<Vec<_>>().join("\n"), ..output }
 }
 
 /// A long-running tool process, which is killed on drop.
-pub struct Running {
+pub struct RunningTool {
     child: Child,
     lines: std::io::Lines<BufReader<std::process::ChildStdout>>,
 }
 
-impl Running {
+impl RunningTool {
     /// Starts `program` with the arguments in `line`, connected to `endpoint`.
-    pub fn start(program: &Path, endpoint: &str, line: &str) -> Running {
+    pub fn start(program: &Path, endpoint: &str, line: &str) -> RunningTool {
         // Reset SIGINT handling, because tests started in the background may ignore it and child processes inherit that.
         let mut child = Command::new("env")
             .arg("--default-signal=INT")
             .arg(program)
             .arg(format!("--endpoints={endpoint}"))
-            .args(words(line))
+            .args(split_args(line))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
             .expect("failed to run the command");
         let lines = BufReader::new(child.stdout.take().expect("stdio should be piped")).lines();
-        Running { child, lines }
+        RunningTool { child, lines }
     }
 
     /// Writes `text` to the tool's stdin.
-    pub fn types(&mut self, text: &str) {
+    pub fn write_stdin(&mut self, text: &str) {
         let stdin = self.child.stdin.as_mut().expect("stdio should be piped");
         stdin.write_all(text.as_bytes()).expect("write failed");
     }
@@ -242,7 +242,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningTool {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -250,15 +250,15 @@ impl Drop for Running {
 }
 
 /// Maximum time that the polling and retry helpers keep trying.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Calls `poll` until it returns a value. Panics on timeout.
-pub fn until<T>(what: &str, mut answer: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + PATIENCE;
+pub fn wait_until<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(answer) = answer() {
-            return answer;
+        if let Some(value) = poll() {
+            return value;
         }
-        assert!(Instant::now() < end, "timed out after {PATIENCE:?} waiting for {what}");
+        assert!(Instant::now() < deadline, "timed out after {TIMEOUT:?} waiting for {description}");
     }
 }

@@ -15,13 +15,13 @@ fn main() -> ExitCode {
 
 fn run() -> Result<(), Box<dyn std::error::Error>> {
     let (mut includes, mut files, mut out) = (Vec::new(), Vec::new(), None);
-    let mut words = std::env::args().skip(1);
-    while let Some(word) = words.next() {
-        match word.as_str() {
+    let mut args = std::env::args().skip(1);
+    while let Some(arg) = args.next() {
+        match arg.as_str() {
             // Ignore these flags: imports and source info are always included.
             "--include_imports" | "--include_source_info" | "--experimental_allow_proto3_optional" => {}
-            "-I" | "--proto_path" => includes.push(PathBuf::from(words.next().ok_or("-I needs a directory")?)),
-            "-o" => out = Some(PathBuf::from(words.next().ok_or("-o needs a file")?)),
+            "-I" | "--proto_path" => includes.push(PathBuf::from(args.next().ok_or("-I needs a directory")?)),
+            "-o" => out = Some(PathBuf::from(args.next().ok_or("-o needs a file")?)),
             "--version" => {
                 println!("libprotoc 29.0");
                 return Ok(());

@@ -25,7 +25,7 @@ impl Arch {
     }
 
     /// Returns the host's architecture.
-    pub fn here() -> Result<Arch> {
+    pub fn host() -> Result<Arch> {
         match std::env::consts::ARCH {
             "x86_64" => Ok(Arch::Amd64),
             "aarch64" => Ok(Arch::Arm64),
@@ -56,28 +56,28 @@ impl Arch {
     }
 
     /// Returns whether binaries for this architecture run on the host.
-    pub fn runs_here(self) -> bool {
-        Arch::here().is_ok_and(|here| here == self)
+    pub fn is_host(self) -> bool {
+        Arch::host().is_ok_and(|host| host == self)
     }
 }
 
 /// The profile-guided optimization (PGO) mode of a build.
 #[derive(Clone, Copy, Debug)]
-pub enum Guide<'a> {
+pub enum Pgo<'a> {
     /// Builds without profile-guided optimization.
     None,
     /// Builds an instrumented server that records a profile.
-    Count,
+    Generate,
     /// Optimizes with the profile at this absolute path.
-    Profile(&'a Path),
+    Use(&'a Path),
 }
 
-impl Guide<'_> {
+impl Pgo<'_> {
     fn flags(self) -> String {
         match self {
-            Guide::None => String::new(),
-            Guide::Count => " -Cprofile-generate".to_owned(),
-            Guide::Profile(file) => format!(" -Cprofile-use={}", file.display()),
+            Pgo::None => String::new(),
+            Pgo::Generate => " -Cprofile-generate".to_owned(),
+            Pgo::Use(file) => format!(" -Cprofile-use={}", file.display()),
         }
     }
 }
@@ -106,20 +106,20 @@ impl Binaries {
     }
 
     /// Runs one of the binaries and returns its stdout.
-    pub fn says(&self, name: &str, words: &[&str]) -> Result<Vec<u8>> {
+    pub fn run(&self, name: &str, args: &[&str]) -> Result<Vec<u8>> {
         let program = self.dir.join(name);
-        let said = Command::new(&program).args(words).output().map_err(|e| format!("{}: {e}", program.display()))?;
-        if said.status.success() {
-            return Ok(said.stdout);
+        let output = Command::new(&program).args(args).output().map_err(|e| format!("{}: {e}", program.display()))?;
+        if output.status.success() {
+            return Ok(output.stdout);
         }
-        let why = String::from_utf8_lossy(&said.stderr).into_owned();
-        Err(format!("{} {}: {}: {why}", program.display(), words.join(" "), said.status).into())
+        let error = String::from_utf8_lossy(&output.stderr).into_owned();
+        Err(format!("{} {}: {}: {error}", program.display(), args.join(" "), output.status).into())
     }
 
     /// Returns the minimum glibc version that the binaries require, such as `2.34`.
     pub fn glibc(&self) -> String {
-        let wanted = self.files.iter().flat_map(|(_, bytes)| glibc_versions(bytes));
-        let (major, minor) = wanted.max().unwrap_or((2, 17));
+        let required = self.files.iter().flat_map(|(_, bytes)| glibc_versions(bytes));
+        let (major, minor) = required.max().unwrap_or((2, 17));
         format!("{major}.{minor}")
     }
 
@@ -127,8 +127,8 @@ impl Binaries {
     pub fn libraries(&self) -> Result<Vec<PathBuf>> {
         let mut all = Vec::new();
         for (name, _) in &self.files {
-            let said = Command::new("ldd").arg(self.dir.join(name)).output().map_err(|e| format!("ldd: {e}"))?;
-            let text = String::from_utf8_lossy(&said.stdout);
+            let output = Command::new("ldd").arg(self.dir.join(name)).output().map_err(|e| format!("ldd: {e}"))?;
+            let text = String::from_utf8_lossy(&output.stdout);
             if let Some(missing) = text.lines().find(|line| line.contains("not found")) {
                 return Err(format!("{name} needs a shared library that is not installed: {}", missing.trim()).into());
             }
@@ -142,29 +142,29 @@ impl Binaries {
 }
 
 /// Builds the release binaries for `arch` and returns their directory. Symbol names are kept for backtraces, and host paths are remapped.
-pub fn build(root: &Path, arch: Arch, guide: Guide<'_>) -> Result<PathBuf> {
+pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
     let target = arch.target();
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    if !arch.runs_here() {
+    if !arch.is_host() {
         cross(arch, &mut cargo)?;
     }
     let home = std::env::var("CARGO_HOME").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cargo")));
-    let places: Vec<(String, &str)> =
+    let prefixes: Vec<(String, &str)> =
         [Some((root.display().to_string(), "/oxetcd")), home.ok().map(|home| (home, "/cargo"))]
             .into_iter()
             .flatten()
             .collect();
     // Remap paths for the C compiler too, because it embeds file names in assertions.
-    let renamed = |flag: &str| places.iter().map(|(from, to)| format!(" {flag}={from}={to}")).collect::<String>();
-    let c = std::env::var("CFLAGS").unwrap_or_default() + &renamed("-ffile-prefix-map");
+    let remap_flags = |flag: &str| prefixes.iter().map(|(from, to)| format!(" {flag}={from}={to}")).collect::<String>();
+    let c = std::env::var("CFLAGS").unwrap_or_default() + &remap_flags("-ffile-prefix-map");
     cargo.current_dir(root).args(["build", "--release", "--locked", "--target", target]);
     // Select all packages even when building one binary. A different feature set would change symbol names, which would no longer match the PGO profile.
     cargo.args(NAMES.iter().flat_map(|name| ["-p", name]));
-    match guide {
-        Guide::Count => cargo.args(["--bin", "etcd"]).env("OXETCD_BUILD_COUNTS", "1"),
-        Guide::None | Guide::Profile(_) => cargo.args(NAMES.iter().flat_map(|name| ["--bin", name])),
+    match pgo {
+        Pgo::Generate => cargo.args(["--bin", "etcd"]).env("OXETCD_BUILD_COUNTS", "1"),
+        Pgo::None | Pgo::Use(_) => cargo.args(NAMES.iter().flat_map(|name| ["--bin", name])),
     };
-    let flags = renamed("--remap-path-prefix") + &guide.flags();
+    let flags = remap_flags("--remap-path-prefix") + &pgo.flags();
     cargo.env("CARGO_PROFILE_RELEASE_STRIP", "debuginfo").env("CARGO_PROFILE_RELEASE_DEBUG", "false");
     cargo.env("RUSTFLAGS", flags.trim()).env("CFLAGS", c.trim());
     if arch == Arch::Arm64 {
@@ -187,8 +187,8 @@ fn cross(arch: Arch, cargo: &mut Command) -> Result<()> {
     let (target, linker) = (arch.target(), arch.linker());
     let libdir = Command::new("rustc").args(["--print", "target-libdir", "--target", target]).output()?;
     if !Path::new(String::from_utf8_lossy(&libdir.stdout).trim()).is_dir() {
-        let cure = format!("run `rustup target add {target}`, or build on a host of that architecture");
-        return Err(format!("--arch {}: the target {target} is not installed here: {cure}", arch.name()).into());
+        let hint = format!("run `rustup target add {target}`, or build on a host of that architecture");
+        return Err(format!("--arch {}: the target {target} is not installed here: {hint}", arch.name()).into());
     }
     let variable = format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_"));
     if std::env::var_os(&variable).is_none() {
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_of_the_c_library_are_compared_as_numbers() {
+    fn glibc_versions_compare_numerically() {
         assert_eq!(
             glibc_versions(b"..GLIBC_2.4\0GLIBC_2.34\0GLIBC_2.2.5\0GLIBC_PRIVATE\0").iter().max(),
             Some(&(2, 34))
@@ -229,8 +229,8 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_without_the_programs_is_named() {
-        let why = Binaries::read(Path::new("/nowhere")).unwrap_err().to_string();
-        assert!(why.contains("/nowhere/etcd") && why.contains("etcdutl"), "{why}");
+    fn missing_binary_error_includes_path() {
+        let error = Binaries::read(Path::new("/nowhere")).unwrap_err().to_string();
+        assert!(error.contains("/nowhere/etcd") && error.contains("etcdutl"), "{error}");
     }
 }

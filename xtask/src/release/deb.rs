@@ -36,9 +36,9 @@ fn data(release: &Release) -> Result<Tree> {
         tree.file(&format!("usr/bin/{name}"), bytes, 0o755);
     }
     for name in ["etcdctl", "etcdutl"] {
-        for (shell, before, after) in COMPLETIONS {
-            let script = release.binaries.says(name, &["completion", shell])?;
-            tree.file(&format!("{before}{name}{after}"), script, 0o644);
+        for (shell, prefix, suffix) in COMPLETIONS {
+            let script = release.binaries.run(name, &["completion", shell])?;
+            tree.file(&format!("{prefix}{name}{suffix}"), script, 0o644);
         }
     }
     let doc = "usr/share/doc/oxetcd";
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_of_an_ar_begin_at_even_places() {
+    fn ar_members_start_at_even_offsets() {
         let archive = ar(&[("debian-binary", b"2.0\n".to_vec()), ("odd", b"x".to_vec()), ("end", Vec::new())], 5);
         assert_eq!(archive.len(), 8 + 60 + 4 + 60 + 2 + 60);
         let header = &archive[8 + 60 + 4..][..60];

@@ -44,8 +44,8 @@ pub enum Base {
 impl Base {
     /// Returns the base given on the command line, or else the host's busybox.
     pub fn choose(busybox: Option<&Path>, rootfs: Option<&Path>) -> Result<Base> {
-        let here = || BUSYBOX.into_iter().map(Path::new).find(|path| path.exists());
-        match (rootfs, busybox.or_else(here)) {
+        let host_busybox = || BUSYBOX.into_iter().map(Path::new).find(|path| path.exists());
+        match (rootfs, busybox.or_else(host_busybox)) {
             (Some(rootfs), _) => Ok(Base::Rootfs(rootfs.to_owned())),
             (None, Some(busybox)) => Ok(Base::Busybox(busybox.to_owned())),
             (None, None) => {
@@ -73,7 +73,7 @@ impl Layer {
 pub fn make(release: &Release, base: &Base) -> Result<Vec<(String, Vec<u8>)>> {
     let programs = Layer::new(&programs(release).tar(release.time)?)?;
     let runtime = runtime(release)?;
-    let below = match base {
+    let base_layer = match base {
         Base::Rootfs(file) => Layer::new(&rootfs(file)?)?,
         Base::Busybox(file) => {
             let mut tree = self::runtime(release)?;
@@ -85,7 +85,7 @@ pub fn make(release: &Release, base: &Base) -> Result<Vec<(String, Vec<u8>)>> {
     let stem = release.stem();
     let tag = &release.version;
     Ok(vec![
-        (format!("{stem}.oci.tar"), archive(release, tag, &[&below, &programs])?),
+        (format!("{stem}.oci.tar"), archive(release, tag, &[&base_layer, &programs])?),
         (format!("{stem}-noshell.oci.tar"), archive(release, &format!("{tag}-noshell"), &[&bare, &programs])?),
     ])
 }
@@ -119,8 +119,8 @@ fn add_busybox(tree: &mut Tree, file: &Path) -> Result<()> {
     // A dynamically linked busybox would not start, because the image lacks its libraries.
     let ldd = Command::new("ldd").arg(file).output().map_err(|e| format!("ldd: {e}"))?;
     if ldd.status.success() && !String::from_utf8_lossy(&ldd.stdout).contains("statically linked") {
-        let cure = "install the Debian package busybox-static";
-        return Err(format!("{}: not a static busybox: {cure}", file.display()).into());
+        let hint = "install the Debian package busybox-static";
+        return Err(format!("{}: not a static busybox: {hint}", file.display()).into());
     }
     tree.file("bin/busybox", bytes, 0o755);
     for applet in APPLETS {

@@ -10,7 +10,7 @@ pub mod train;
 mod tree;
 
 use crate::Result;
-use binaries::{Arch, Binaries, Guide};
+use binaries::{Arch, Binaries, Pgo};
 use image::Base;
 use sha2::{Digest as _, Sha256};
 use std::path::{Path, PathBuf};
@@ -27,8 +27,8 @@ mod etcd_version;
 
 /// The command-line options of `xtask release`.
 #[derive(Debug, Default)]
-struct Wish {
-    kinds: Vec<Kind>,
+struct Options {
+    kinds: Vec<Artifact>,
     arch: Option<Arch>,
     out: Option<PathBuf>,
     bin_dir: Option<PathBuf>,
@@ -38,7 +38,7 @@ struct Wish {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum Artifact {
     Tarball,
     Deb,
     Image,
@@ -60,32 +60,32 @@ struct Release {
 ///
 /// # Errors
 /// Fails on invalid arguments, a missing Rust target, a build failure or missing files.
-pub fn run(words: &[&str]) -> Result<()> {
-    let wish = Wish::parse(words)?;
+pub fn run(args: &[&str]) -> Result<()> {
+    let options = Options::parse(args)?;
     let root = root()?;
-    let arch = wish.arch.map_or_else(Arch::here, Ok)?;
-    if !arch.runs_here()
-        && let Some(kind) = [Kind::Deb, Kind::Image].into_iter().find(|kind| wish.asks_for(*kind))
+    let arch = options.arch.map_or_else(Arch::host, Ok)?;
+    if !arch.is_host()
+        && let Some(kind) = [Artifact::Deb, Artifact::Image].into_iter().find(|kind| options.includes(*kind))
     {
-        return Err(no_place(kind, arch).into());
+        return Err(cross_build_error(kind, arch).into());
     }
-    let base = wish.asks_for(Kind::Image).then(|| Base::choose(wish.busybox.as_deref(), wish.rootfs.as_deref()));
+    let base = options.includes(Artifact::Image).then(|| Base::choose(options.busybox.as_deref(), options.rootfs.as_deref()));
     let base = base.transpose()?;
-    let out = wish.out.clone().unwrap_or_else(|| root.join("target").join("dist"));
+    let out = options.out.clone().unwrap_or_else(|| root.join("target").join("dist"));
     std::fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
-    let profile = wish.profile.as_deref().map(train::find).transpose()?;
-    let binaries = Binaries::read(&match &wish.bin_dir {
+    let profile = options.profile.as_deref().map(train::find).transpose()?;
+    let binaries = Binaries::read(&match &options.bin_dir {
         Some(dir) => dir.clone(),
-        None => binaries::build(&root, arch, profile.as_deref().map_or(Guide::None, Guide::Profile))?,
+        None => binaries::build(&root, arch, profile.as_deref().map_or(Pgo::None, Pgo::Use))?,
     })?;
     let release = Release { version: version(), arch, time: time(&root)?, binaries, root };
     let mut sums = Vec::new();
-    for kind in [Kind::Tarball, Kind::Deb, Kind::Image].into_iter().filter(|kind| wish.asks_for(*kind)) {
+    for kind in [Artifact::Tarball, Artifact::Deb, Artifact::Image].into_iter().filter(|kind| options.includes(*kind)) {
         for (name, bytes) in release.make(kind, base.as_ref())? {
             let file = out.join(&name);
             std::fs::write(&file, &bytes).map_err(|e| format!("{}: {e}", file.display()))?;
             println!("{}", file.display());
-            sums.push(format!("{}  {name}\n", hex(&bytes)));
+            sums.push(format!("{}  {name}\n", sha256_hex(&bytes)));
         }
     }
     sums.sort_by(|a, b| a[64..].cmp(&b[64..]));
@@ -93,47 +93,47 @@ pub fn run(words: &[&str]) -> Result<()> {
     Ok(())
 }
 
-impl Wish {
-    fn parse(words: &[&str]) -> Result<Wish> {
-        let mut wish = Wish::default();
-        let mut words = words.iter();
-        while let Some(word) = words.next() {
-            let mut value = || words.next().copied().ok_or_else(|| format!("{word} needs a value; usage: {USAGE}"));
-            match *word {
-                "tarball" => wish.kinds.push(Kind::Tarball),
-                "deb" => wish.kinds.push(Kind::Deb),
-                "image" => wish.kinds.push(Kind::Image),
-                "--arch" => wish.arch = Some(Arch::parse(value()?)?),
-                "--out" => wish.out = Some(value()?.into()),
-                "--bin-dir" => wish.bin_dir = Some(value()?.into()),
-                "--profile" => wish.profile = Some(value()?.into()),
-                "--busybox" => wish.busybox = Some(value()?.into()),
-                "--rootfs" => wish.rootfs = Some(value()?.into()),
-                _ => return Err(format!("unknown argument {word:?}; usage: {USAGE}").into()),
+impl Options {
+    fn parse(args: &[&str]) -> Result<Options> {
+        let mut options = Options::default();
+        let mut args = args.iter();
+        while let Some(arg) = args.next() {
+            let mut value = || args.next().copied().ok_or_else(|| format!("{arg} needs a value; usage: {USAGE}"));
+            match *arg {
+                "tarball" => options.kinds.push(Artifact::Tarball),
+                "deb" => options.kinds.push(Artifact::Deb),
+                "image" => options.kinds.push(Artifact::Image),
+                "--arch" => options.arch = Some(Arch::parse(value()?)?),
+                "--out" => options.out = Some(value()?.into()),
+                "--bin-dir" => options.bin_dir = Some(value()?.into()),
+                "--profile" => options.profile = Some(value()?.into()),
+                "--busybox" => options.busybox = Some(value()?.into()),
+                "--rootfs" => options.rootfs = Some(value()?.into()),
+                _ => return Err(format!("unknown argument {arg:?}; usage: {USAGE}").into()),
             }
         }
-        if wish.busybox.is_some() && wish.rootfs.is_some() {
+        if options.busybox.is_some() && options.rootfs.is_some() {
             return Err("--busybox and --rootfs are mutually exclusive".into());
         }
-        if wish.bin_dir.is_some() && wish.profile.is_some() {
+        if options.bin_dir.is_some() && options.profile.is_some() {
             return Err("--profile cannot be used with --bin-dir, because those binaries are already built".into());
         }
-        Ok(wish)
+        Ok(options)
     }
 
     /// Returns whether to build this artifact. All are built if none was named.
-    fn asks_for(&self, kind: Kind) -> bool {
+    fn includes(&self, kind: Artifact) -> bool {
         self.kinds.is_empty() || self.kinds.contains(&kind)
     }
 }
 
 impl Release {
     /// Builds one kind of artifact and returns the name and contents of each resulting file.
-    fn make(&self, kind: Kind, base: Option<&Base>) -> Result<Vec<(String, Vec<u8>)>> {
+    fn make(&self, kind: Artifact, base: Option<&Base>) -> Result<Vec<(String, Vec<u8>)>> {
         Ok(match (kind, base) {
-            (Kind::Tarball, _) => vec![tarball::make(self)?],
-            (Kind::Deb, _) => vec![deb::make(self)?],
-            (Kind::Image, base) => image::make(self, base.ok_or("no base layer was selected for the image")?)?,
+            (Artifact::Tarball, _) => vec![tarball::make(self)?],
+            (Artifact::Deb, _) => vec![deb::make(self)?],
+            (Artifact::Image, base) => image::make(self, base.ok_or("no base layer was selected for the image")?)?,
         })
     }
 
@@ -162,18 +162,18 @@ impl Release {
                 }
             }
         } else if path.exists() {
-            let runs = std::os::unix::fs::PermissionsExt::mode(&path.metadata()?.permissions()) & 0o100 != 0;
-            tree.file(to, self.source(from)?, if runs { 0o755 } else { 0o644 });
+            let is_executable = std::os::unix::fs::PermissionsExt::mode(&path.metadata()?.permissions()) & 0o100 != 0;
+            tree.file(to, self.source(from)?, if is_executable { 0o755 } else { 0o644 });
         }
         Ok(())
     }
 }
 
 /// Returns the error for an artifact that cannot be cross-built. Completions require running `etcdctl`, and shared libraries are copied from the host.
-fn no_place(kind: Kind, arch: Arch) -> String {
-    let (what, arch) = (if kind == Kind::Deb { "deb" } else { "image" }, arch.name());
+fn cross_build_error(kind: Artifact, arch: Arch) -> String {
+    let (artifact, arch) = (if kind == Artifact::Deb { "deb" } else { "image" }, arch.name());
     format!(
-        "{what}: building it runs {arch} binaries, which this host cannot do; build on an {arch} host or use `release tarball`"
+        "{artifact}: building it runs {arch} binaries, which this host cannot do; build on an {arch} host or use `release tarball`"
     )
 }
 
@@ -192,13 +192,13 @@ fn time(root: &Path) -> Result<u64> {
         return Ok(text.parse().map_err(|_| format!("SOURCE_DATE_EPOCH={text}: not a number of seconds"))?);
     }
     let git = Command::new("git").current_dir(root).args(["log", "-1", "--format=%ct"]).output();
-    let said = git.ok().filter(|said| said.status.success());
-    let seconds = said.and_then(|said| String::from_utf8_lossy(&said.stdout).trim().parse().ok());
+    let output = git.ok().filter(|output| output.status.success());
+    let seconds = output.and_then(|output| String::from_utf8_lossy(&output.stdout).trim().parse().ok());
     Ok(seconds
         .ok_or("failed to read the commit time because this is not a git checkout; set SOURCE_DATE_EPOCH")?)
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn sha256_hex(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -207,24 +207,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wrong_words_are_told_with_the_right_ones() {
-        for (words, why) in [
+    fn invalid_arguments_are_rejected() {
+        for (args, expected) in [
             (&["debs"][..], "unknown argument \"debs\""),
             (&["--out"], "--out needs a value"),
             (&["--arch", "riscv64"], "amd64, arm64"),
             (&["--busybox", "a", "--rootfs", "b"], "mutually exclusive"),
             (&["--bin-dir", "a", "--profile", "b"], "already built"),
         ] {
-            let said = Wish::parse(words).unwrap_err().to_string();
-            assert!(said.contains(why), "{words:?}: {said}");
+            let error = Options::parse(args).unwrap_err().to_string();
+            assert!(error.contains(expected), "{args:?}: {error}");
         }
-        let wish = Wish::parse(&["deb", "--arch", "arm64", "--out", "x"]).unwrap();
-        assert!(wish.asks_for(Kind::Deb) && !wish.asks_for(Kind::Image));
-        assert!(Wish::parse(&[]).unwrap().asks_for(Kind::Image));
+        let options = Options::parse(&["deb", "--arch", "arm64", "--out", "x"]).unwrap();
+        assert!(options.includes(Artifact::Deb) && !options.includes(Artifact::Image));
+        assert!(Options::parse(&[]).unwrap().includes(Artifact::Image));
     }
 
     #[test]
-    fn a_release_is_named_after_both_versions() {
+    fn version_combines_etcd_and_oxetcd_versions() {
         let version = version();
         assert!(version.starts_with("3.") && version.ends_with(env!("CARGO_PKG_VERSION")), "{version}");
         assert!(etcd_version::Version::parse(&version).is_some(), "{version}");

@@ -5,7 +5,7 @@ use super::tree::{Tree, gzip};
 use crate::Result;
 
 /// Files shipped with the binaries. None may start with `etcd`, because users install with the glob `etcd-v*/etcd*`.
-const BESIDE: [&str; 10] = [
+const EXTRA_FILES: [&str; 10] = [
     "README.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
@@ -20,13 +20,13 @@ const BESIDE: [&str; 10] = [
 
 /// Builds the tarball and returns its file name and contents.
 pub fn make(release: &Release) -> Result<(String, Vec<u8>)> {
-    let folder = release.stem();
+    let dir = release.stem();
     let mut tree = Tree::default();
     for (name, bytes) in release.binaries.iter() {
-        tree.file(&format!("{folder}/{name}"), bytes, 0o755);
+        tree.file(&format!("{dir}/{name}"), bytes, 0o755);
     }
-    for path in BESIDE {
-        release.copy(&mut tree, path, &format!("{folder}/{path}"))?;
+    for path in EXTRA_FILES {
+        release.copy(&mut tree, path, &format!("{dir}/{path}"))?;
     }
-    Ok((format!("{folder}.tar.gz"), gzip(&tree.tar(release.time)?)?))
+    Ok((format!("{dir}.tar.gz"), gzip(&tree.tar(release.time)?)?))
 }

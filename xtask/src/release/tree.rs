@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_depends_on_nothing_but_what_is_in_it() {
+    fn archives_are_reproducible() {
         let long = format!("a/{}/end", "x".repeat(150));
         let build = |paths: &[&str]| {
             let mut tree = Tree::default();
@@ -116,13 +116,13 @@ mod tests {
                 format!("{:o} {}", header.mode().unwrap(), entry.path().unwrap().display())
             })
             .collect();
-        let folder = long.trim_end_matches("end");
+        let dir = long.trim_end_matches("end");
         let expected = [
             "755 a/",
             "644 a/b",
             "777 a/link",
             "700 a/private/",
-            &format!("755 {folder}"),
+            &format!("755 {dir}"),
             &format!("644 {long}"),
             "644 c",
         ];

@@ -121,7 +121,7 @@ impl Reader<'_> {
 }
 
 /// A message that is being copied.
-struct Open {
+struct OpenMessage {
     schema: &'static Schema,
     /// Offset in the input at which the message ends.
     end: usize,
@@ -137,7 +137,7 @@ pub fn normalize(schema: &'static Schema, input: &[u8], rules: Rules) -> Result<
         Rules::Stored => DEPTH_MAX,
     };
     let mut output = Vec::with_capacity(input.len());
-    let mut open = vec![Open { schema, end: input.len(), prefix: 0..0 }];
+    let mut open = vec![OpenMessage { schema, end: input.len(), prefix: 0..0 }];
     let mut at = 0;
     while let Some(message) = open.last() {
         let rest = &input[at..message.end];
@@ -155,7 +155,7 @@ pub fn normalize(schema: &'static Schema, input: &[u8], rules: Rules) -> Result<
                 }
                 let prefix = output.len() + tag_end..output.len() + value.start;
                 output.extend_from_slice(&rest[..value.start]);
-                open.push(Open { schema: schema::of(name), end: at + value.end, prefix });
+                open.push(OpenMessage { schema: schema::lookup(name), end: at + value.end, prefix });
                 at += value.start;
                 continue;
             }

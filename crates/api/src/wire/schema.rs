@@ -41,7 +41,7 @@ fn register(scope: &str, messages: &[DescriptorProto], schemas: &mut BTreeMap<St
 ///
 /// # Panics
 /// Panics if `proto/` does not define the message.
-pub fn of(name: &str) -> &'static Schema {
+pub fn lookup(name: &str) -> &'static Schema {
     SCHEMAS.get(name).unwrap_or_else(|| panic!("proto/ does not define the message {name}"))
 }
 

@@ -8,7 +8,7 @@ fn put_k() -> pb::PutRequest {
 
 /// Decodes a Put of the key `k` that is followed by `extra`.
 fn put_with(extra: &[u8], rules: Rules) -> Result<pb::PutRequest, DecodeError> {
-    decode_by(rules, &[b"\x0a\x01k", extra].concat()[..])
+    decode_with_rules(rules, &[b"\x0a\x01k", extra].concat()[..])
 }
 
 /// Encodes `value` as a length-delimited field.
@@ -19,7 +19,7 @@ fn field(number: u32, value: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_field_with_an_unexpected_wire_type_is_unknown() {
+fn field_with_unexpected_wire_type_is_ignored() {
     for extra in [&b"\x1a\x00"[..], b"\x08\x07", b"\x1d1234", b"\x1912345678", b"\x0b\x0a\x01x\x0c"] {
         assert!(pb::PutRequest::decode(&[b"\x0a\x01k", extra].concat()[..]).is_err(), "prost accepts {extra:?}");
         assert_eq!(put_with(extra, Rules::Client), Ok(put_k()), "{extra:?}");
@@ -27,7 +27,7 @@ fn a_field_with_an_unexpected_wire_type_is_unknown() {
 }
 
 #[test]
-fn an_unknown_field_does_not_select_a_oneof_variant() {
+fn unknown_field_does_not_select_oneof_variant() {
     // Field 3 of RequestOp would replace the put with a delete if it were a message.
     let op = [field(2, &put_k().encode_to_vec()), b"\x18\x01".to_vec()].concat();
     let txn: pb::TxnRequest = decode(&field(2, &op)[..]).unwrap();
@@ -66,7 +66,7 @@ fn unknown_groups_nest_as_deeply_as_in_go() {
 }
 
 #[test]
-fn what_only_gogo_accepts_is_read_from_storage_and_refused_from_clients() {
+fn gogo_only_input_is_accepted_from_storage_but_not_from_clients() {
     let overlong_varint = b"\x78\xff\xff\xff\xff\xff\xff\xff\xff\xff\x7f";
     for extra in [&overlong_varint[..], b"\x7b\x74", b"\x7b\x00\x00\x7c", b"\xf8\xff\xff\xff\x3f\x00"] {
         assert_eq!(put_with(extra, Rules::Client), Err(DecodeError::Malformed), "{extra:?}");
@@ -94,7 +94,7 @@ fn nest(levels: usize, list: u32, inner: Vec<u8>) -> Vec<u8> {
 }
 
 #[test]
-fn every_request_that_is_accepted_can_be_read_back_from_the_log() {
+fn deepest_accepted_request_decodes_from_log_entry() {
     let check = || {
         // The deepest request that a client may send: 9,999 nested messages.
         let deepest = nest(4999, 2, Vec::new());

@@ -1,8 +1,8 @@
 //! The `put`, `range`, `txn-put` and `txn-mixed` commands.
 
-use super::{Done, Problem, Session};
+use super::{CommandResult, CommandError, Session};
 use crate::control::Control;
-use crate::given::Given;
+use crate::args::ParsedArgs;
 use crate::keys::{self, Random};
 use crate::runner::Outcome;
 use crate::wire::{Rpc, Target};
@@ -76,20 +76,20 @@ pub const MIXED: &[Flag] = &[
 ];
 
 /// Runs the `put` command.
-pub fn put(parsed: &Given) -> Done {
-    let space = key_space(parsed, parsed.is("sequential-keys"))?;
+pub fn put(parsed: &ParsedArgs) -> CommandResult {
+    let space = key_space(parsed, parsed.is_true("sequential-keys"))?;
     let session = Session::start(parsed)?;
     compact_in_background(&session, parsed.duration("compact-interval"), parsed.int("compact-index-delta"));
     let pace = session.pace(parsed.count("rate"), 1)?;
     let outcome = session.run(parsed.count("total"), pace, Put { space, value: value(parsed) })?;
-    print_with_line(&session, "put", &outcome)?;
-    if parsed.is("check-hashkv") { print_hash(&session) } else { Ok(()) }
+    print_report(&session, "put", &outcome)?;
+    if parsed.is_true("check-hashkv") { print_hash(&session) } else { Ok(()) }
 }
 
 /// Runs the `range` command.
-pub fn range(parsed: &Given) -> Done {
+pub fn range(parsed: &ParsedArgs) -> CommandResult {
     let request = range_request(parsed)?;
-    let mode = match (parsed.is("stream"), parsed.is("paginate")) {
+    let mode = match (parsed.is_true("stream"), parsed.is_true("paginate")) {
         (true, _) => RangeMode::Stream,
         (_, true) => RangeMode::Pages,
         _ => RangeMode::Unary,
@@ -98,17 +98,17 @@ pub fn range(parsed: &Given) -> Done {
     let session = Session::start(parsed)?;
     let pace = session.pace(parsed.count("rate"), 1)?;
     let outcome = session.run(parsed.count("total"), pace, Range::fixed(request, mode, None))?;
-    session.perfdash("range", &outcome.lanes[0])?;
-    out!("{}", session.report(&outcome.lanes[0], outcome.elapsed));
+    session.perfdash("range", &outcome.series[0])?;
+    out!("{}", session.report(&outcome.series[0], outcome.elapsed));
     Ok(())
 }
 
 /// Runs the `txn-put` command.
-pub fn txn_put(parsed: &Given) -> Done {
+pub fn txn_put(parsed: &ParsedArgs) -> CommandResult {
     let space = key_space(parsed, true)?;
     let ops = parsed.count("txn-ops");
     if ops > space.size {
-        return Err(Problem::Failed(format!(
+        return Err(CommandError::Failed(format!(
             "expected --txn-ops no larger than --key-space-size, got txn-ops({ops}) key-space-size({})",
             space.size
         )));
@@ -116,23 +116,23 @@ pub fn txn_put(parsed: &Given) -> Done {
     let session = Session::start(parsed)?;
     let pace = session.pace(parsed.count("rate"), 1)?;
     let outcome = session.run(parsed.count("total"), pace, TxnPut { space, value: value(parsed), ops })?;
-    print_with_line(&session, "txn-put", &outcome)
+    print_report(&session, "txn-put", &outcome)
 }
 
 /// Runs the `txn-mixed` command.
-pub fn mixed(parsed: &Given) -> Done {
+pub fn mixed(parsed: &ParsedArgs) -> CommandResult {
     let range = mixed_range(parsed)?;
     let space = key_space(parsed, true)?;
     print_consistency(range.serializable);
     let session = Session::start(parsed)?;
     let pace = session.pace(parsed.count("rate"), 1)?;
-    let read = MixedRead::same(range);
+    let read = MixedRead::fixed(range);
     let workload = TxnMixed { space, value: value(parsed), read, ratio: parsed.float("rw-ratio") };
     let outcome = session.run(parsed.count("total"), pace, workload)?;
-    session.perfdash("txn-mixed-read", &outcome.lanes[READS])?;
-    session.perfdash("txn-mixed-write", &outcome.lanes[WRITES])?;
-    for (name, lane) in [("Read", READS), ("Write", WRITES)] {
-        let samples = &outcome.lanes[lane];
+    session.perfdash("txn-mixed-read", &outcome.series[READS])?;
+    session.perfdash("txn-mixed-write", &outcome.series[WRITES])?;
+    for (name, index) in [("Read", READS), ("Write", WRITES)] {
+        let samples = &outcome.series[index];
         let ops = samples.len() + samples.failed();
         outln!("Total {name} Ops: {ops}\nDetails:{}", session.report(samples, outcome.elapsed));
     }
@@ -140,7 +140,7 @@ pub fn mixed(parsed: &Given) -> Done {
 }
 
 /// Builds the read request of `txn-mixed`. It covers all keys, because etcd's `benchmark` tool ignores the key argument and `--end-key`.
-fn mixed_range(parsed: &Given) -> Result<pb::RangeRequest, Problem> {
+fn mixed_range(parsed: &ParsedArgs) -> Result<pb::RangeRequest, CommandError> {
     let all = Bytes::from_static(&[0]);
     Ok(pb::RangeRequest {
         key: all.clone(),
@@ -155,56 +155,56 @@ fn print_consistency(serializable: bool) {
     outln!("bench with {} range", if serializable { "serializable" } else { "linearizable" });
 }
 
-fn print_with_line(session: &Session<'_>, operation: &str, outcome: &Outcome) -> Done {
-    session.perfdash(operation, &outcome.lanes[0])?;
-    outln!("{}", session.report(&outcome.lanes[0], outcome.elapsed));
+fn print_report(session: &Session<'_>, operation: &str, outcome: &Outcome) -> CommandResult {
+    session.perfdash(operation, &outcome.series[0])?;
+    outln!("{}", session.report(&outcome.series[0], outcome.elapsed));
     Ok(())
 }
 
-fn value(parsed: &Given) -> Bytes {
+fn value(parsed: &ParsedArgs) -> Bytes {
     Random::new(VALUE_SEED).bytes(parsed.size("val-size"))
 }
 
-fn key_space(parsed: &Given, sequential: bool) -> Result<KeySpace, Problem> {
+fn key_space(parsed: &ParsedArgs, sequential: bool) -> Result<KeySpace, CommandError> {
     let size = key_space_size(parsed)?;
-    let space = KeySpace { key_size: parsed.size("key-size"), size, sequential, as_etcd: true };
+    let space = KeySpace { key_size: parsed.size("key-size"), size, sequential, go_compatible: true };
     if !keys::fits(space.key_size, space.size) {
-        return Err(Problem::Failed(format!("--key-size of {} bytes is too small for {size} distinct keys", space.key_size)));
+        return Err(CommandError::Failed(format!("--key-size of {} bytes is too small for {size} distinct keys", space.key_size)));
     }
     Ok(space)
 }
 
 /// Returns `--key-space-size`, or an error if it is not positive.
-pub fn key_space_size(parsed: &Given) -> Result<u64, Problem> {
+pub fn key_space_size(parsed: &ParsedArgs) -> Result<u64, CommandError> {
     match parsed.int("key-space-size") {
-        size if size <= 0 => Err(Problem::Failed(format!("expected positive --key-space-size, got ({size})"))),
+        size if size <= 0 => Err(CommandError::Failed(format!("expected positive --key-space-size, got ({size})"))),
         size => Ok(size.unsigned_abs()),
     }
 }
 
-fn serializable(parsed: &Given) -> Result<bool, Problem> {
+fn serializable(parsed: &ParsedArgs) -> Result<bool, CommandError> {
     match parsed.text("consistency") {
         "l" => Ok(false),
         "s" => Ok(true),
-        other => Err(Problem::Failed(format!("consistency must be l or s, not {other:?}"))),
+        other => Err(CommandError::Failed(format!("consistency must be l or s, not {other:?}"))),
     }
 }
 
 /// Builds the Range request from the arguments. Validation and flag precedence follow etcd's `benchmark` tool.
-fn range_request(parsed: &Given) -> Result<pb::RangeRequest, Problem> {
-    let refused = |text: &str| Err(Problem::Failed(text.to_owned()));
-    let (prefix, limit) = (parsed.is("prefix"), parsed.int("limit").max(0));
+fn range_request(parsed: &ParsedArgs) -> Result<pb::RangeRequest, CommandError> {
+    let fail = |text: &str| Err(CommandError::Failed(text.to_owned()));
+    let (prefix, limit) = (parsed.is_true("prefix"), parsed.int("limit").max(0));
     let (key, end) = match parsed.args.as_slice() {
         [] if prefix => ("", ""),
         [key] => (key.as_str(), ""),
         [key, end] => (key.as_str(), end.as_str()),
-        _ => return refused("range requires a key and an optional range end"),
+        _ => return fail("range requires a key and an optional range end"),
     };
-    if parsed.is("paginate") && limit > 0 {
-        return refused("--paginate and --limit are mutually exclusive");
+    if parsed.is_true("paginate") && limit > 0 {
+        return fail("--paginate and --limit are mutually exclusive");
     }
-    if parsed.is("count-only") && parsed.is("keys-only") {
-        return refused("`--keys-only` and `--count-only` cannot be set at the same time");
+    if parsed.is_true("count-only") && parsed.is_true("keys-only") {
+        return fail("`--keys-only` and `--count-only` cannot be set at the same time");
     }
     let end = if prefix { api::recipes::prefix_end(key.as_bytes()) } else { end.to_owned().into() };
     let key = if prefix && key.is_empty() { "\0" } else { key };
@@ -213,8 +213,8 @@ fn range_request(parsed: &Given) -> Result<pb::RangeRequest, Problem> {
         range_end: end,
         limit,
         serializable: serializable(parsed)?,
-        count_only: parsed.is("count-only"),
-        keys_only: parsed.is("keys-only"),
+        count_only: parsed.is_true("count-only"),
+        keys_only: parsed.is_true("keys-only"),
         ..pb::RangeRequest::default()
     })
 }
@@ -241,8 +241,8 @@ fn compact(target: &Target, delta: i64) -> Result<(), crate::wire::Failure> {
     control.compact((revision - delta).max(0), false)
 }
 
-fn print_hash(session: &Session<'_>) -> Done {
-    let first = session.target.each().next().ok_or("no endpoint")?;
+fn print_hash(session: &Session<'_>) -> CommandResult {
+    let first = session.target.per_endpoint().next().ok_or("no endpoint")?;
     let mut control = Control::open(&first)?;
     let start = Instant::now();
     let hash: pb::HashKvResponse = control.call(Rpc::HashKv, &pb::HashKvRequest::default())?;
@@ -253,7 +253,7 @@ fn print_hash(session: &Session<'_>) -> Done {
         hash.hash,
         session.parsed.text("endpoints"),
         go::format_duration(took),
-        go::bytes_text(size)
+        go::format_bytes(size)
     );
     Ok(())
 }
@@ -263,16 +263,16 @@ mod tests {
     use super::*;
 
     fn range_of(line: &str) -> Result<(Bytes, Bytes, i64), String> {
-        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let given = Given::read(RANGE.iter(), &words)?;
-        match range_request(&given) {
+        let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        let parsed = ParsedArgs::parse(RANGE.iter(), &args)?;
+        match range_request(&parsed) {
             Ok(request) => Ok((request.key, request.range_end, request.limit)),
-            Err(Problem::Usage(text) | Problem::Failed(text)) => Err(text),
+            Err(CommandError::Usage(text) | CommandError::Failed(text)) => Err(text),
         }
     }
 
     #[test]
-    fn ranges_are_those_of_etcds_tool() {
+    fn range_arguments_match_go_benchmark() {
         let table: [(&str, (&str, &str, i64)); 7] = [
             ("a", ("a", "", 0)),
             ("a b --limit 3", ("a", "b", 3)),

@@ -1,7 +1,7 @@
 //! The `lease-keepalive` command.
 
-use super::{Done, Session};
-use crate::given::Given;
+use super::{CommandResult, Session};
+use crate::args::ParsedArgs;
 use crate::workloads::lease::KeepAlive;
 use cobra::{Flag, Kind};
 
@@ -11,11 +11,11 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 /// Runs the `lease-keepalive` command.
-pub fn run(parsed: &Given) -> Done {
+pub fn run(parsed: &ParsedArgs) -> CommandResult {
     let session = Session::start(parsed)?;
     let pace = session.pace(parsed.count("rate"), 1)?;
     let outcome = session.run(parsed.count("total"), pace, KeepAlive)?;
-    session.perfdash("lease-keepalive", &outcome.lanes[0])?;
-    out!("{}", session.report(&outcome.lanes[0], outcome.elapsed));
+    session.perfdash("lease-keepalive", &outcome.series[0])?;
+    out!("{}", session.report(&outcome.series[0], outcome.elapsed));
     Ok(())
 }

@@ -8,8 +8,8 @@ mod session;
 mod stm;
 mod watch;
 
-use crate::given::Given;
-use cobra::{Flag, Kind, Program, Repeats, completion, flag_usages, flag_usages_and_help};
+use crate::args::ParsedArgs;
+use cobra::{Flag, Kind, Program, RepeatError, completion, flag_usages, flag_usages_and_help};
 use session::Session;
 use std::ffi::OsString;
 use std::fmt;
@@ -65,43 +65,43 @@ impl Command {
         self.usage.split(' ').next().filter(|name| !name.starts_with('[')).unwrap_or(PROGRAM)
     }
 
-    fn read(&self, words: &[String]) -> Result<Given, String> {
-        Given::read(self.flags.iter().chain(self.globals), words)
+    fn parse(&self, args: &[String]) -> Result<ParsedArgs, String> {
+        ParsedArgs::parse(self.flags.iter().chain(self.globals), args)
     }
 
     /// Returns the usage text printed after an error or for `--help`.
     fn usage_text(&self) -> String {
-        let own = flag_usages_and_help(self.flags, self.name());
+        let local_flags = flag_usages_and_help(self.flags, self.name());
         let globals = match self.globals {
             [] => String::new(),
             globals => format!("\nGlobal Flags:\n{}", flag_usages(globals)),
         };
-        format!("Usage:\n  {PROGRAM} {}\n\nFlags:\n{own}{globals}", self.usage)
+        format!("Usage:\n  {PROGRAM} {}\n\nFlags:\n{local_flags}{globals}", self.usage)
     }
 }
 
 /// An error that terminates a command.
 #[derive(Debug)]
-pub enum Problem {
+pub enum CommandError {
     /// The command line is invalid. Prints the message and the usage, and exits with code 255.
     Usage(String),
     /// The command failed. Prints the message and exits with code 1.
     Failed(String),
 }
 
-impl<E: fmt::Display> From<E> for Problem {
-    fn from(error: E) -> Problem {
-        Problem::Failed(error.to_string())
+impl<E: fmt::Display> From<E> for CommandError {
+    fn from(error: E) -> CommandError {
+        CommandError::Failed(error.to_string())
     }
 }
 
 /// The result of running a command.
-pub type Done = Result<(), Problem>;
+pub type CommandResult = Result<(), CommandError>;
 
 /// A subcommand's definition and the function that runs it.
 struct Entry {
     command: Command,
-    run: fn(&Given) -> Done,
+    run: fn(&ParsedArgs) -> CommandResult,
 }
 
 const COMPLETION_ABOUT: &str = "Prints a completion script for a shell";
@@ -118,17 +118,17 @@ fn entries() -> Vec<Entry> {
         command: Command { usage: name, about, flags, globals: GLOBALS },
         run,
     };
-    let ours =
+    let extension =
         |usage, about, flags, run| Entry { command: Command { usage, about, flags, globals: compare::SHARED }, run };
     vec![
-        ours(
+        extension(
             "compare [flags]",
             "Compare two servers in alternating runs and report medians and ratios",
             compare::COMPARE,
             compare::compare,
         ),
-        ours("floors [flags]", "Measure the baseline cost of HTTP/2, gRPC and group commit without etcd", compare::FLOORS, compare::floors),
-        ours("floor-server http2|grpc", "Run the minimal server that the floors command measures, until terminated", &[], compare::floor_server),
+        extension("floors [flags]", "Measure the baseline cost of HTTP/2, gRPC and group commit without etcd", compare::FLOORS, compare::floors),
+        extension("floor-server http2|grpc", "Run the minimal server that the floors command measures, until terminated", &[], compare::floor_server),
         load("lease-keepalive [flags]", "Benchmark lease keepalive", lease::FLAGS, lease::run),
         load("mvcc put [flags]", "Benchmark put performance of storage, without a server", mvcc::FLAGS, mvcc::run),
         load("put [flags]", "Benchmark put", kv::PUT, kv::put),
@@ -154,7 +154,7 @@ fn entries() -> Vec<Entry> {
 
 /// Builds the command tree for shell completion. It is leaked, because the process exits after printing the completions.
 fn completions() -> &'static Program {
-    let known = |entry: Entry| cobra::Command {
+    let to_cobra = |entry: Entry| cobra::Command {
         usage: entry.command.usage,
         short: entry.command.about.lines().next().unwrap_or_default(),
         flags: entry.command.flags,
@@ -163,61 +163,61 @@ fn completions() -> &'static Program {
     let script = cobra::Command {
         usage: "completion [bash|zsh|fish|powershell]",
         short: COMPLETION_ABOUT,
-        one_of: completion::SHELLS,
+        valid_args: completion::SHELLS,
         run: Some(completion::run),
         ..cobra::Command::EMPTY
     };
-    let commands = entries().into_iter().map(known).chain([script]).collect::<Vec<_>>().leak();
+    let commands = entries().into_iter().map(to_cobra).chain([script]).collect::<Vec<_>>().leak();
     let root = cobra::Command { usage: PROGRAM, persistent: GLOBALS, commands, ..cobra::Command::EMPTY };
-    Box::leak(Box::new(Program { root, groups: &[], pointer: "", repeats_errors: Repeats::Line, former: &[] }))
+    Box::leak(Box::new(Program { root, groups: &[], help_footer: "", repeats_errors: RepeatError::Line, removed: &[] }))
 }
 
 /// Runs the tool with the given command-line arguments and returns the exit code.
-pub fn run(words: &[String]) -> ExitCode {
-    if words.first().is_some_and(|word| word == "completion" || word.starts_with("__complete")) {
-        return ExitCode::from(cobra::run(completions(), words.iter().map(OsString::from).collect()));
+pub fn run(args: &[String]) -> ExitCode {
+    if args.first().is_some_and(|arg| arg == "completion" || arg.starts_with("__complete")) {
+        return ExitCode::from(cobra::run(completions(), args.iter().map(OsString::from).collect()));
     }
     let entries = entries();
     // Flags may precede the subcommand.
     let root = Command { usage: "[command]", about: "", flags: GLOBALS, globals: &[] };
-    let Some((place, entry)) = find(words, &entries) else {
-        return without_command(words, &root, &entries);
+    let Some((index, entry)) = find(args, &entries) else {
+        return without_command(args, &root, &entries);
     };
-    let mut rest = words.to_vec();
-    rest.remove(place);
-    match entry.command.read(&rest) {
-        Ok(parsed) if parsed.asks_for_help() => {
+    let mut rest = args.to_vec();
+    rest.remove(index);
+    match entry.command.parse(&rest) {
+        Ok(parsed) if parsed.help_requested() => {
             outln!("{}\n\n{}", entry.command.about, entry.command.usage_text());
             ExitCode::SUCCESS
         }
         Ok(parsed) => finish((entry.run)(&parsed), &entry.command),
-        Err(text) => finish(Err(Problem::Usage(text)), &entry.command),
+        Err(text) => finish(Err(CommandError::Usage(text)), &entry.command),
     }
 }
 
 /// Finds the subcommand, which is the first argument that is neither a flag nor a flag value.
-fn find<'a>(words: &[String], entries: &'a [Entry]) -> Option<(usize, &'a Entry)> {
+fn find<'a>(args: &[String], entries: &'a [Entry]) -> Option<(usize, &'a Entry)> {
     let mut skip = false;
-    for (place, word) in words.iter().enumerate() {
+    for (index, arg) in args.iter().enumerate() {
         if std::mem::take(&mut skip) {
             continue;
         }
-        match word.strip_prefix("--") {
+        match arg.strip_prefix("--") {
             // The subcommand's flags are not known yet. Like cobra, assume that any flag other than a global boolean takes a value.
             Some(text) if !text.contains('=') => {
                 skip = text != "help" && !GLOBALS.iter().any(|flag| flag.name == text && flag.kind == Kind::Bool);
             }
             Some(_) => {}
-            None if word.starts_with('-') => {}
-            None => return entries.iter().find(|entry| entry.command.name() == word).map(|entry| (place, entry)),
+            None if arg.starts_with('-') => {}
+            None => return entries.iter().find(|entry| entry.command.name() == arg).map(|entry| (index, entry)),
         }
     }
     None
 }
 
-fn without_command(words: &[String], root: &Command, entries: &[Entry]) -> ExitCode {
-    match root.read(words) {
-        Ok(parsed) if parsed.args.first().is_some_and(|word| word != "help") => {
+fn without_command(args: &[String], root: &Command, entries: &[Entry]) -> ExitCode {
+    match root.parse(args) {
+        Ok(parsed) if parsed.args.first().is_some_and(|arg| arg != "help") => {
             let text = format!("unknown command {:?} for {PROGRAM:?}", parsed.args[0]);
             errln!("Error: {text}\nRun '{PROGRAM} --help' for usage.\n{text}");
             ExitCode::from(255)
@@ -226,7 +226,7 @@ fn without_command(words: &[String], root: &Command, entries: &[Entry]) -> ExitC
             outln!("{}", overview(root, entries));
             ExitCode::SUCCESS
         }
-        Err(text) => finish(Err(Problem::Usage(text)), root),
+        Err(text) => finish(Err(CommandError::Usage(text)), root),
     }
 }
 
@@ -243,14 +243,14 @@ fn overview(root: &Command, entries: &[Entry]) -> String {
     text
 }
 
-fn finish(done: Done, command: &Command) -> ExitCode {
-    match done {
+fn finish(result: CommandResult, command: &Command) -> ExitCode {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Problem::Usage(text)) => {
+        Err(CommandError::Usage(text)) => {
             errln!("Error: {text}\n{}\n{text}", command.usage_text());
             ExitCode::from(255)
         }
-        Err(Problem::Failed(text)) => {
+        Err(CommandError::Failed(text)) => {
             errln!("{text}");
             ExitCode::FAILURE
         }
@@ -277,7 +277,7 @@ mod tests {
     };
 
     #[test]
-    fn the_usage_is_cobras() {
+    fn usage_text_matches_cobra() {
         let expected = "Usage:
   oxetcd-bench put [flags]
 
@@ -297,9 +297,9 @@ Global Flags:
 
     /// Checks that every flag's default value is valid for the flag's type.
     #[test]
-    fn every_command_reads_an_empty_line() {
+    fn every_command_parses_empty_arguments() {
         for entry in entries() {
-            assert!(entry.command.read(&[]).is_ok(), "{}", entry.command.usage);
+            assert!(entry.command.parse(&[]).is_ok(), "{}", entry.command.usage);
         }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! As in a member, entries are applied in memory and then flushed to the backend. A flush happens after `--batch-limit` puts or `--batch-interval` milliseconds. The put that triggers it waits for it, as in Go etcd.
 
-use super::{Done, Problem};
-use crate::given::Given;
+use super::{CommandResult, CommandError};
+use crate::args::ParsedArgs;
 use crate::keys::Random;
 use crate::report::Report;
 use crate::samples::Samples;
@@ -11,8 +11,8 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{Entry, EntryKind};
 use cobra::{Flag, Kind};
 use disk::RealDisk;
-use profile::cpu::Sampling;
-use profile::heap::{self, First, Heap};
+use profile::cpu::CpuProfiler;
+use profile::heap::{self, DefaultSampleType, Heap};
 use prost::Message as _;
 use std::fs::File;
 use std::io::Write as _;
@@ -36,52 +36,52 @@ pub const FLAGS: &[Flag] = &[
 const FILE: &str = "mvcc-bench";
 
 /// Runs the `mvcc put` command.
-pub fn run(parsed: &Given) -> Done {
+pub fn run(parsed: &ParsedArgs) -> CommandResult {
     if parsed.args != ["put"] {
-        return Err(Problem::Usage("mvcc supports only one subcommand: mvcc put".to_owned()));
+        return Err(CommandError::Usage("mvcc supports only one subcommand: mvcc put".to_owned()));
     }
-    let processors = profile_to(parsed.text("cpuprofile"), "cpu")?;
-    let memory = profile_to(parsed.text("memprofile"), "heap")?;
-    if memory.is_some() {
-        heap::start().map_err(Problem::Failed)?;
+    let cpu_profile = create_profile_file(parsed.text("cpuprofile"), "cpu")?;
+    let heap_profile = create_profile_file(parsed.text("memprofile"), "heap")?;
+    if heap_profile.is_some() {
+        heap::start().map_err(CommandError::Failed)?;
     }
-    let sampling = processors.as_ref().map(|_| Sampling::start()).transpose().map_err(Problem::Failed)?;
-    let ops = if parsed.is("txn") { parsed.size("txn-ops") } else { 1 };
+    let sampling = cpu_profile.as_ref().map(|_| CpuProfiler::start()).transpose().map_err(CommandError::Failed)?;
+    let ops = if parsed.is_true("txn") { parsed.size("txn-ops") } else { 1 };
     let entries = entries(parsed, ops);
     let mut engine = Engine::open(parsed)?;
-    let (mut samples, start) = (Samples::new(parsed.is("sample")), Instant::now());
+    let (mut samples, start) = (Samples::new(parsed.is_true("sample")), Instant::now());
     for entry in &entries {
         let start = Instant::now();
         match engine.apply(entry, ops)? {
             Ok(()) => samples.add(start.elapsed()),
-            Err(refused) => samples.fail(refused.to_string()),
+            Err(error) => samples.fail(error.to_string()),
         }
     }
-    let report = Report::new(&samples, start.elapsed(), parsed.is("precise"));
+    let report = Report::new(&samples, start.elapsed(), parsed.is_true("precise"));
     out!("{}", Report { weight: ops as f64, ..report }.text());
-    if let (Some(mut file), Some(sampling)) = (processors, sampling) {
-        file.write_all(&sampling.finish().map_err(Problem::Failed)?.into_profile().into_bytes())?;
+    if let (Some(mut file), Some(sampling)) = (cpu_profile, sampling) {
+        file.write_all(&sampling.finish().map_err(CommandError::Failed)?.into_profile().into_bytes())?;
     }
-    if let Some(mut file) = memory {
-        file.write_all(&Heap::now().map_err(Problem::Failed)?.profile(First::Held).into_bytes())?;
+    if let Some(mut file) = heap_profile {
+        file.write_all(&Heap::now().map_err(CommandError::Failed)?.profile(DefaultSampleType::InUse).into_bytes())?;
     }
     Ok(())
 }
 
-fn profile_to(path: &str, what: &str) -> Result<Option<File>, Problem> {
-    let failed = |e| Problem::Failed(format!("Failed to create a file for storing {what} profile result:  {e}"));
+fn create_profile_file(path: &str, kind: &str) -> Result<Option<File>, CommandError> {
+    let failed = |e| CommandError::Failed(format!("Failed to create a file for storing {kind} profile result:  {e}"));
     if path.is_empty() { Ok(None) } else { File::create(path).map(Some).map_err(failed) }
 }
 
 /// Generates the raft entries to apply: puts of random keys and values, either single or grouped in transactions.
-fn entries(parsed: &Given, ops: usize) -> Vec<Entry> {
+fn entries(parsed: &ParsedArgs, ops: usize) -> Vec<Entry> {
     let (key, value) = (parsed.size("key-size"), parsed.size("value-size"));
-    let mut random = Random::own();
+    let mut random = Random::from_entropy();
     let mut put = || pb::PutRequest { key: random.bytes(key), value: random.bytes(value), ..Default::default() };
     let mut entry = |index| {
         let header = Some(pb::RequestHeader { id: index, ..pb::RequestHeader::default() });
         let mut request = pb::InternalRaftRequest { header, ..pb::InternalRaftRequest::default() };
-        if parsed.is("txn") {
+        if parsed.is_true("txn") {
             let op = |put| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
             let success = (0..ops).map(|_| op(put())).collect();
             request.txn = Some(pb::TxnRequest { success, ..pb::TxnRequest::default() });
@@ -99,14 +99,14 @@ struct Engine {
     limit: usize,
     /// Maximum time between two backend flushes.
     interval: Duration,
-    waiting: usize,
-    last: Instant,
+    unflushed: usize,
+    last_flush: Instant,
 }
 
 impl Engine {
-    fn open(parsed: &Given) -> Result<Engine, Problem> {
+    fn open(parsed: &ParsedArgs) -> Result<Engine, CommandError> {
         if Path::new(FILE).exists() {
-            return Err(Problem::Failed(format!(
+            return Err(CommandError::Failed(format!(
                 "{FILE} already exists in the current directory and would be overwritten; remove it first"
             )));
         }
@@ -116,22 +116,22 @@ impl Engine {
             store,
             limit: parsed.size("batch-limit").max(1),
             interval: Duration::from_millis(parsed.count("batch-interval")),
-            waiting: 0,
-            last: Instant::now(),
+            unflushed: 0,
+            last_flush: Instant::now(),
         })
     }
 
     /// Applies an entry that contains `puts` puts, and flushes if due. The inner result reports whether the store accepted the request.
-    fn apply(&mut self, entry: &Entry, puts: usize) -> Result<Result<(), api::Error>, Problem> {
+    fn apply(&mut self, entry: &Entry, puts: usize) -> Result<Result<(), api::Error>, CommandError> {
         let reply = self.store.apply(entry)?.reply;
         self.store.publish();
-        self.waiting += puts;
-        if self.waiting >= self.limit || self.last.elapsed() >= self.interval {
-            if let Some(mut checkpoint) = self.store.freeze() {
-                checkpoint.run(&|_| ())?;
-                self.store.checkpointed(checkpoint)?;
+        self.unflushed += puts;
+        if self.unflushed >= self.limit || self.last_flush.elapsed() >= self.interval {
+            if let Some(mut flush) = self.store.freeze() {
+                flush.run(&|_| ())?;
+                self.store.finish_flush(flush)?;
             }
-            (self.waiting, self.last) = (0, Instant::now());
+            (self.unflushed, self.last_flush) = (0, Instant::now());
         }
         Ok(reply.map(|_| ()))
     }

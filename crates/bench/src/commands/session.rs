@@ -1,14 +1,14 @@
 //! Code shared by the load commands: connection settings, run plans and report output.
 
-use super::{Done, Problem};
+use super::{CommandResult, CommandError};
 use crate::control::{self, Control};
-use crate::given::Given;
+use crate::args::ParsedArgs;
 use crate::pacer::Pace;
 use crate::procs::Usage;
 use crate::report::Report;
 use crate::runner::{self, Outcome, Plan, Workload};
 use crate::samples::Samples;
-use crate::wire::{DIAL_TIMEOUT, Login, Target, address};
+use crate::wire::{DIAL_TIMEOUT, Credentials, Target, address};
 use crate::{affinity, perfdash, progress, prompt};
 use std::io;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use std::time::Duration;
 /// The parsed flags and connection settings of one benchmark command.
 #[derive(Debug)]
 pub struct Session<'a> {
-    pub parsed: &'a Given,
+    pub parsed: &'a ParsedArgs,
     pub target: Target,
     /// IDs of the server processes whose CPU time and memory are reported.
     pub servers: Vec<u32>,
@@ -26,7 +26,7 @@ pub struct Session<'a> {
 
 impl<'a> Session<'a> {
     /// Applies the global flags: pins the process to a core, authenticates, and selects the endpoints.
-    pub fn start(parsed: &'a Given) -> Result<Session<'a>, Problem> {
+    pub fn start(parsed: &'a ParsedArgs) -> Result<Session<'a>, CommandError> {
         affinity::raise_file_limit();
         if let Ok(core) = usize::try_from(parsed.int("pin")) {
             affinity::pin(core)?;
@@ -39,31 +39,31 @@ impl<'a> Session<'a> {
         if target.login.is_some() {
             target.token = control::token(&target)?;
         }
-        if parsed.is("target-leader") {
+        if parsed.is_true("target-leader") {
             target = leader(&target)?;
         }
         Ok(Session { parsed, target, servers })
     }
 
     /// Runs `workload` with the numbers of connections and clients given by the flags.
-    pub fn run<W: Workload>(&self, total: u64, pace: Pace, workload: W) -> Result<Outcome, Problem> {
+    pub fn run<W: Workload>(&self, total: u64, pace: Pace, workload: W) -> Result<Outcome, CommandError> {
         let (plan, workload) = (self.plan(total, pace), Arc::new(workload));
-        self.show(plan.total, |issued| runner::run_seen(&plan, &workload, issued), Cost::of)
+        self.with_progress(plan.total, |issued| runner::run_with_progress(&plan, &workload, issued), Cost::from_outcome)
     }
 
     /// Runs `load` with a progress indicator, and then prints its resource usage to stderr.
-    pub fn show<T>(
+    pub fn with_progress<T>(
         &self,
         total: Option<u64>,
         load: impl FnOnce(&Arc<AtomicU64>) -> io::Result<T>,
         cost: impl FnOnce(&T) -> Cost,
-    ) -> Result<T, Problem> {
-        let seen = Arc::default();
-        let outcome = progress::during(total, &seen, || load(&seen))?;
+    ) -> Result<T, CommandError> {
+        let counter = Arc::default();
+        let outcome = progress::with_bar(total, &counter, || load(&counter))?;
         let cost = cost(&outcome);
-        let (all, rate) =
+        let (requests, rate) =
             (cost.done + cost.failed, cost.done as f64 / cost.elapsed.as_secs_f64().max(f64::MIN_POSITIVE));
-        errln!("{}", progress::line(all, Some(all), rate));
+        errln!("{}", progress::line(requests, Some(requests), rate));
         match &cost.servers {
             _ if self.servers.is_empty() => {}
             Some(usage) => err!("{}", usage_text(usage, &cost)),
@@ -81,9 +81,9 @@ impl<'a> Session<'a> {
             threads: self.parsed.size("threads"),
             total: Some(total).filter(|_| duration.is_none()),
             duration,
-            over: None,
+            stop: None,
             pace,
-            sample: self.parsed.is("sample"),
+            sample: self.parsed.is_true("sample"),
             servers: self.servers.clone(),
         }
     }
@@ -94,23 +94,23 @@ impl<'a> Session<'a> {
     }
 
     /// Returns the pacing for `rate` requests per second: open loop with `--open-loop`, and a token bucket otherwise. Zero means unlimited.
-    pub fn pace(&self, rate: u64, burst: u64) -> Result<Pace, Problem> {
-        match (rate, self.parsed.is("open-loop")) {
-            (0, true) => Err(Problem::Failed("--open-loop requires a nonzero request rate".to_owned())),
+    pub fn pace(&self, rate: u64, burst: u64) -> Result<Pace, CommandError> {
+        match (rate, self.parsed.is_true("open-loop")) {
+            (0, true) => Err(CommandError::Failed("--open-loop requires a nonzero request rate".to_owned())),
             (0, false) => Ok(Pace::Unlimited),
-            (rate, true) => Ok(Pace::Open { rate: rate as f64 }),
-            (rate, false) => Ok(Pace::Bucket { rate: rate as f64, burst }),
+            (rate, true) => Ok(Pace::OpenLoop { rate: rate as f64 }),
+            (rate, false) => Ok(Pace::TokenBucket { rate: rate as f64, burst }),
         }
     }
 
     /// Formats a report like etcd's `benchmark` tool.
     pub fn report(&self, samples: &Samples, elapsed: Duration) -> String {
-        Report::new(samples, elapsed, self.parsed.is("precise")).text()
+        Report::new(samples, elapsed, self.parsed.is_true("precise")).text()
     }
 
     /// Writes a perfdash report file if `--report-perfdash` is set.
-    pub fn perfdash(&self, operation: &str, samples: &Samples) -> Done {
-        if self.parsed.is("report-perfdash") {
+    pub fn perfdash(&self, operation: &str, samples: &Samples) -> CommandResult {
+        if self.parsed.is_true("report-perfdash") {
             let path = perfdash::write(operation, samples)?;
             outln!("Successfully created a JSON perf report at {}", path.display());
         }
@@ -132,9 +132,9 @@ pub struct Cost {
 
 impl Cost {
     /// Extracts the request counts and resource usage from a run's outcome.
-    pub fn of(outcome: &Outcome) -> Cost {
+    pub fn from_outcome(outcome: &Outcome) -> Cost {
         Cost {
-            done: outcome.done(),
+            done: outcome.succeeded(),
             failed: outcome.failed(),
             elapsed: outcome.elapsed,
             own_cpu: outcome.own_cpu,
@@ -143,25 +143,25 @@ impl Cost {
     }
 }
 
-fn target(parsed: &Given) -> Result<Target, Problem> {
+fn target(parsed: &ParsedArgs) -> Result<Target, CommandError> {
     let timeout = Some(parsed.duration("dial-timeout")).filter(|timeout| !timeout.is_zero());
     Ok(Target {
         addresses: parsed.list("endpoints").iter().map(|endpoint| address(endpoint)).collect(),
         login: login(parsed.text("user"))?,
         token: None,
         dial_timeout: timeout.unwrap_or(DIAL_TIMEOUT),
-        secure: secure(parsed)?,
+        tls_client: tls_config(parsed)?,
         sync_interval: parsed.duration("auto-sync-interval"),
     })
 }
 
 /// Returns the TLS configuration, if any. Like clientv3, uses TLS if the first endpoint has the `https` scheme, or has no scheme while certificate files are given.
-fn secure(parsed: &Given) -> Result<Option<Arc<tls::Client>>, Problem> {
+fn tls_config(parsed: &ParsedArgs) -> Result<Option<Arc<tls::Client>>, CommandError> {
     let settings = tls::Settings {
         cert: parsed.text("cert").to_owned(),
         key: parsed.text("key").to_owned(),
         trusted_ca: parsed.text("cacert").to_owned(),
-        skip_verify: parsed.is("insecure-skip-tls-verify"),
+        skip_verify: parsed.is_true("insecure-skip-tls-verify"),
         ..tls::Settings::default()
     };
     let has_files = [&settings.cert, &settings.key, &settings.trusted_ca].iter().any(|file| !file.is_empty());
@@ -170,12 +170,12 @@ fn secure(parsed: &Given) -> Result<Option<Arc<tls::Client>>, Problem> {
     if !scheme.map_or(has_files, |scheme| scheme == "https") {
         return Ok(None);
     }
-    let client = tls::Live::open(settings).and_then(|live| tls::Client::new(live, &["h2"]));
-    Ok(Some(Arc::new(client.map_err(Problem::Failed)?)))
+    let client = tls::CertStore::open(settings).and_then(|live| tls::Client::new(live, &["h2"]));
+    Ok(Some(Arc::new(client.map_err(CommandError::Failed)?)))
 }
 
 /// Parses `--user` as `name:password`, and prompts for the password if it is omitted.
-fn login(user: &str) -> io::Result<Option<Login>> {
+fn login(user: &str) -> io::Result<Option<Credentials>> {
     if user.is_empty() {
         return Ok(None);
     }
@@ -183,16 +183,16 @@ fn login(user: &str) -> io::Result<Option<Login>> {
         Some((name, password)) => (name, password.to_owned()),
         None => (user, prompt::password()?),
     };
-    Ok(Some(Login { name: name.to_owned(), password }))
+    Ok(Some(Credentials { name: name.to_owned(), password }))
 }
 
-fn leader(target: &Target) -> Result<Target, Problem> {
-    let leads = |target: &Target| {
+fn leader(target: &Target) -> Result<Target, CommandError> {
+    let is_leader = |target: &Target| {
         // Treat an unreachable endpoint as not being the leader.
         let status = Control::open(target).and_then(|mut control| control.status());
         status.is_ok_and(|status| status.header.is_some_and(|header| header.member_id == status.leader))
     };
-    Ok(target.each().find(leads).ok_or("none of the endpoints is the leader")?)
+    Ok(target.per_endpoint().find(is_leader).ok_or("none of the endpoints is the leader")?)
 }
 
 fn usage_text([before, after]: &[Usage; 2], cost: &Cost) -> String {

@@ -1,7 +1,7 @@
 //! The `stm` command, which benchmarks software transactional memory.
 
-use super::{Done, Problem, Session};
-use crate::given::Given;
+use super::{CommandResult, CommandError, Session};
+use crate::args::ParsedArgs;
 use crate::workloads::lock::Locker;
 use crate::workloads::stm::{Isolation, Stm};
 use cobra::{Flag, Kind};
@@ -28,26 +28,26 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 /// Runs the `stm` command.
-pub fn run(parsed: &Given) -> Done {
+pub fn run(parsed: &ParsedArgs) -> CommandResult {
     let stm = workload(parsed)?;
     let session = Session::start(parsed)?;
     let pace = session.pace(parsed.count("rate"), 1)?;
     let outcome = session.run(parsed.count("total"), pace, stm)?;
-    session.perfdash("stm", &outcome.lanes[0])?;
-    out!("{}", session.report(&outcome.lanes[0], outcome.elapsed));
+    session.perfdash("stm", &outcome.series[0])?;
+    out!("{}", session.report(&outcome.series[0], outcome.elapsed));
     Ok(())
 }
 
-fn workload(parsed: &Given) -> Result<Stm, Problem> {
+fn workload(parsed: &ParsedArgs) -> Result<Stm, CommandError> {
     let (keys, percent, per_txn) = (parsed.int("keys"), parsed.int("txn-wr-percent"), parsed.int("keys-per-txn"));
     if keys <= 0 {
-        return Err(Problem::Failed(format!("expected positive --keys, got ({keys})")));
+        return Err(CommandError::Failed(format!("expected positive --keys, got ({keys})")));
     }
     if !(0..=100).contains(&percent) {
-        return Err(Problem::Failed(format!("expected [0, 100] --txn-wr-percent, got ({percent})")));
+        return Err(CommandError::Failed(format!("expected [0, 100] --txn-wr-percent, got ({percent})")));
     }
     if !(0..=keys).contains(&per_txn) {
-        return Err(Problem::Failed(format!("expected --keys-per-txn between 0 and {keys}, got ({per_txn})")));
+        return Err(CommandError::Failed(format!("expected --keys-per-txn between 0 and {keys}, got ({per_txn})")));
     }
     let (isolation, locker) = (parsed.text("isolation"), parsed.text("stm-locker"));
     Ok(Stm {

@@ -3,13 +3,13 @@
 //! The `watch` command of etcd's `benchmark` tool reports only how long it takes to process an event that has already arrived. This tool measures event latency from when the put was sent. The report format and the counts are the same.
 
 use super::session::Cost;
-use super::{Done, Problem, Session};
+use super::{CommandResult, CommandError, Session};
 use crate::control::Control;
-use crate::given::Given;
+use crate::args::ParsedArgs;
 use crate::keys::{KeyEncoder, Random};
 use crate::pacer::Pace;
 use crate::wire::Rpc;
-use crate::workloads::watch::{self, Origin, Outcome, Plan};
+use crate::workloads::watch::{self, LatencyOrigin, Outcome, Plan};
 use crate::workloads::watch_get::{self, WatchGet};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -45,10 +45,10 @@ pub const GET: &[Flag] = &[
 /// Number of streams per connection at which etcd's `benchmark` tool prints a warning.
 const STREAMS_PER_CONN: usize = 100;
 /// Default value size in bytes, enough to hold the put's sequence number.
-const VALUE: usize = 8;
+const VALUE_SIZE: usize = 8;
 
 /// Runs the `watch` command.
-pub fn watch(parsed: &Given) -> Done {
+pub fn watch(parsed: &ParsedArgs) -> CommandResult {
     let keys = watched_keys(parsed)?;
     let session = Session::start(parsed)?;
     let plan = Plan {
@@ -68,21 +68,21 @@ pub fn watch(parsed: &Given) -> Done {
     let created = session.report(&outcome.creation, outcome.creation_took);
     let events = session.report(&outcome.events, outcome.took);
     out!("Watch creation summary:\n{created}Watch events received summary:\n{events}");
-    failed_puts(&outcome)
+    check_put_errors(&outcome)
 }
 
 /// Runs the `watch-latency` command.
-pub fn latency(parsed: &Given) -> Done {
+pub fn latency(parsed: &ParsedArgs) -> CommandResult {
     let session = Session::start(parsed)?;
     let rate = parsed.count("put-rate");
     let plan = Plan {
-        keys: vec![Random::own().bytes(parsed.size("key-size").max(1))],
+        keys: vec![Random::from_entropy().bytes(parsed.size("key-size").max(1))],
         watchers_per_stream: parsed.size("watchers-per-stream"),
-        prev_kv: parsed.is("prevkv"),
+        prev_kv: parsed.is_true("prevkv"),
         value_size: parsed.size("val-size"),
         // etcd's `benchmark` tool allows a burst of one second of puts for this command, and a burst of one for all others.
         pace: session.pace(rate, rate.max(1))?,
-        origin: Origin::Answered,
+        origin: LatencyOrigin::Acknowledged,
         ..plan(&session)
     };
     let outcome = run(&session, &plan)?;
@@ -91,36 +91,36 @@ pub fn latency(parsed: &Given) -> Done {
     let puts = session.report(&outcome.puts, outcome.took);
     let events = session.report(&outcome.events, outcome.took);
     out!("\nPut summary:\n{puts}\nWatch events summary:\n{events}");
-    failed_puts(&outcome)
+    check_put_errors(&outcome)
 }
 
 /// Runs the `watch-get` command.
-pub fn get(parsed: &Given) -> Done {
+pub fn get(parsed: &ParsedArgs) -> CommandResult {
     let session = Session::start(parsed)?;
-    let work = WatchGet {
+    let workload = WatchGet {
         target: session.target.clone(),
         conns: conns(parsed),
         streams: parsed.size("streams").max(1),
         watchers: parsed.size("watchers"),
         events: parsed.count("events"),
         first_revision: put_events(&session, parsed.count("events"))?,
-        sample: parsed.is("sample"),
+        sample: parsed.is_true("sample"),
         servers: session.servers.clone(),
     };
-    let outcome = session.show(None, |seen| watch_get::run(&work, seen), Cost::of)?;
-    session.perfdash("watch-get", &outcome.lanes[0])?;
-    out!("Get during watch summary:\n{}", session.report(&outcome.lanes[0], outcome.elapsed));
+    let outcome = session.with_progress(None, |counter| watch_get::run(&workload, counter), Cost::from_outcome)?;
+    session.perfdash("watch-get", &outcome.series[0])?;
+    out!("Get during watch summary:\n{}", session.report(&outcome.series[0], outcome.elapsed));
     Ok(())
 }
 
 /// Writes the events that the watchers of `watch-get` replay, and returns the revision of the first one.
-fn put_events(session: &Session<'_>, events: u64) -> Result<i64, Problem> {
+fn put_events(session: &Session<'_>, events: u64) -> Result<i64, CommandError> {
     let mut control = Control::open(&session.target)?;
     let mut first = 0;
     for number in 0..events {
         let put = pb::PutRequest { key: watch_get::KEY.into(), value: number.to_string().into(), ..Default::default() };
-        let answer: pb::PutResponse = control.call(Rpc::Put, &put)?;
-        let revision = answer.header.map_or(0, |header| header.revision);
+        let response: pb::PutResponse = control.call(Rpc::Put, &put)?;
+        let revision = response.header.map_or(0, |header| header.revision);
         first = if number == 0 { revision } else { first };
     }
     Ok(first)
@@ -137,23 +137,23 @@ fn plan(session: &Session<'_>) -> Plan {
         watchers_per_stream: 0,
         keys: Vec::new(),
         prev_kv: false,
-        value_size: VALUE,
+        value_size: VALUE_SIZE,
         put_clients: 1,
         puts: Some(parsed.count("put-total")).filter(|_| duration.is_none()),
         duration,
         pace: Pace::Unlimited,
-        origin: Origin::Sent,
-        sample: parsed.is("sample"),
+        origin: LatencyOrigin::Sent,
+        sample: parsed.is_true("sample"),
         servers: session.servers.clone(),
     }
 }
 
 /// Returns the number of connections to spread streams over. It is capped by `--clients`, because etcd's `benchmark` tool assigns streams to clients, which have one connection each.
-fn conns(parsed: &Given) -> usize {
+fn conns(parsed: &ParsedArgs) -> usize {
     parsed.size("conns").min(parsed.size("clients")).max(1)
 }
 
-fn run(session: &Session<'_>, plan: &Plan) -> Result<Outcome, Problem> {
+fn run(session: &Session<'_>, plan: &Plan) -> Result<Outcome, CommandError> {
     let cost = |outcome: &Outcome| Cost {
         done: outcome.events.len(),
         failed: outcome.events.failed(),
@@ -161,25 +161,25 @@ fn run(session: &Session<'_>, plan: &Plan) -> Result<Outcome, Problem> {
         own_cpu: outcome.own_cpu,
         servers: outcome.servers,
     };
-    session.show(plan.events(), |seen| watch::run_seen(plan, seen), cost)
+    session.with_progress(plan.events(), |counter| watch::run_with_progress(plan, counter), cost)
 }
 
-fn watched_keys(parsed: &Given) -> Result<Vec<Bytes>, Problem> {
+fn watched_keys(parsed: &ParsedArgs) -> Result<Vec<Bytes>, CommandError> {
     let (size, space) = (parsed.size("key-size"), super::kv::key_space_size(parsed)?);
     let mut encoder = KeyEncoder::fresh(size);
-    let mut random = Random::own();
+    let mut random = Random::from_entropy();
     let mut keys = Vec::new();
     for number in 0..parsed.count("watched-key-total").max(1) {
-        let number = if parsed.is("sequential-keys") { number % space } else { random.below(space) };
+        let number = if parsed.is_true("sequential-keys") { number % space } else { random.below(space) };
         let key = encoder.key(i64::try_from(number).unwrap_or(i64::MAX));
         keys.push(Bytes::copy_from_slice(key.ok_or_else(|| format!("--key-size of {size} bytes is too small for key number {number}"))?));
     }
     Ok(watch::distinct(keys))
 }
 
-fn failed_puts(outcome: &Outcome) -> Done {
+fn check_put_errors(outcome: &Outcome) -> CommandResult {
     match outcome.puts.errors().iter().next() {
-        Some((error, count)) => Err(Problem::Failed(format!("{count} puts failed: {error}"))),
+        Some((error, count)) => Err(CommandError::Failed(format!("{count} puts failed: {error}"))),
         None => Ok(()),
     }
 }

@@ -13,54 +13,54 @@ use std::path::Path;
 const BLOCK: u64 = 512;
 
 /// Recursively copies `from` into the empty directory `to`, and syncs the copy so that writeback does not disturb the measurement.
-pub fn folder(from: &Path, to: &Path) -> io::Result<()> {
-    entries(from, to)?;
+pub fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
+    copy_entries(from, to)?;
     Ok(syncfs(File::open(to)?)?)
 }
 
-fn entries(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_entries(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let (source, copy) = (entry.path(), to.join(entry.file_name()));
         if entry.file_type()?.is_dir() {
             fs::create_dir(&copy)?;
-            entries(&source, &copy)?;
+            copy_entries(&source, &copy)?;
         } else {
-            file(&source, &copy)?;
+            copy_file(&source, &copy)?;
         }
         fs::set_permissions(&copy, entry.metadata()?.permissions())?;
     }
     Ok(())
 }
 
-fn file(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
     let (source, copy) = (File::open(from)?, File::create(to)?);
     let metadata = source.metadata()?;
     reserve(&copy, &metadata)?;
     // Disable readahead, because preallocated space that is in the page cache would look like data to the next copy.
     fadvise(&source, 0, None, Advice::Random)?;
-    let mut place = 0;
-    while let Some(start) = data_from(&source, place)? {
-        place = seek(&source, SeekFrom::Hole(start))?;
+    let mut offset = 0;
+    while let Some(start) = next_data_offset(&source, offset)? {
+        offset = seek(&source, SeekFrom::Hole(start))?;
         seek(&source, SeekFrom::Start(start))?;
         seek(&copy, SeekFrom::Start(start))?;
-        io::copy(&mut (&source).take(place - start), &mut &copy)?;
+        io::copy(&mut (&source).take(offset - start), &mut &copy)?;
     }
     Ok(())
 }
 
 /// Sets the length of `copy`, and preallocates it if the source is fully allocated.
 fn reserve(copy: &File, source: &Metadata) -> io::Result<()> {
-    let has_all = source.len() > 0 && source.blocks().saturating_mul(BLOCK) >= source.len();
-    if has_all && fallocate(copy, FallocateFlags::empty(), 0, source.len()).is_ok() {
+    let fully_allocated = source.len() > 0 && source.blocks().saturating_mul(BLOCK) >= source.len();
+    if fully_allocated && fallocate(copy, FallocateFlags::empty(), 0, source.len()).is_ok() {
         return Ok(());
     }
     copy.set_len(source.len())
 }
 
 /// Returns the start of the next data region at or after `offset`, skipping holes.
-fn data_from(file: &File, place: u64) -> io::Result<Option<u64>> {
-    match seek(file, SeekFrom::Data(place)) {
+fn next_data_offset(file: &File, offset: u64) -> io::Result<Option<u64>> {
+    match seek(file, SeekFrom::Data(offset)) {
         Ok(start) => Ok(Some(start)),
         Err(Errno::NXIO) => Ok(None),
         Err(error) => Err(error.into()),
@@ -74,28 +74,28 @@ mod tests {
     use std::io::Write as _;
 
     #[test]
-    fn a_copy_has_the_bytes_the_holes_and_the_reserved_room() -> io::Result<()> {
+    fn copy_preserves_data_holes_and_preallocation() -> io::Result<()> {
         const LEN: u64 = 1 << 20;
         let (from, to) =
             (TempDir::new(&std::env::temp_dir(), "copy-test")?, TempDir::new(&std::env::temp_dir(), "copy-test")?);
         fs::create_dir(from.path().join("wal"))?;
-        let mut log = File::create(from.path().join("wal/0.wal"))?;
+        let mut wal = File::create(from.path().join("wal/0.wal"))?;
         // If the file system does not support `fallocate`, the WAL is sparse too.
-        let _ = fallocate(&log, FallocateFlags::empty(), 0, LEN);
-        log.set_len(LEN)?;
-        log.write_all(b"a record")?;
+        let _ = fallocate(&wal, FallocateFlags::empty(), 0, LEN);
+        wal.set_len(LEN)?;
+        wal.write_all(b"a record")?;
         let sparse = File::create(from.path().join("db"))?;
         sparse.set_len(LEN)?;
         File::create(from.path().join("empty"))?;
-        folder(from.path(), to.path())?;
+        copy_dir(from.path(), to.path())?;
         for name in ["wal/0.wal", "db", "empty"] {
             let (source, copy) = (from.path().join(name), to.path().join(name));
             let blocks = |path: &Path| fs::metadata(path).map(|metadata| metadata.blocks() * BLOCK >= LEN);
             assert_eq!(blocks(&source)?, blocks(&copy)?, "{name}");
             // Preallocated, unwritten space is reported as a hole until it is read.
-            let written_behind = |path: &Path| File::open(path).and_then(|file| data_from(&file, LEN / 2));
-            assert_eq!(written_behind(&source)?, None, "{name}");
-            assert_eq!(written_behind(&copy)?, None, "{name}");
+            let data_in_second_half = |path: &Path| File::open(path).and_then(|file| next_data_offset(&file, LEN / 2));
+            assert_eq!(data_in_second_half(&source)?, None, "{name}");
+            assert_eq!(data_in_second_half(&copy)?, None, "{name}");
             assert!(fs::read(&source)? == fs::read(&copy)?, "{name}");
         }
         Ok(())

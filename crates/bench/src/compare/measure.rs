@@ -1,9 +1,9 @@
 //! Runs one benchmark once against one server.
 
-use super::disturb::{self, Disturbance, Done};
-use super::rows::{FEW, Kind, Row, Sizes, State};
+use super::background::{self, BackgroundLoad, BackgroundStats};
+use super::rows::{REFERENCE_CLIENTS, Kind, Row, Sizes, Dataset};
 use super::seeds::Seeds;
-use super::server::{Place, Running, Side};
+use super::server::{ServerEnv, RunningServer, ServerSpec};
 use crate::control::Control;
 use crate::keys::Random;
 use crate::pacer::Pace;
@@ -13,7 +13,7 @@ use crate::samples::Samples;
 use crate::wire::{Failure, Target};
 use crate::workloads::kv::{KeySpace, MixedRead, Put, Range, TxnMixed, TxnPut, Window};
 use crate::workloads::lease::KeepAlive;
-use crate::workloads::watch::{self, Origin};
+use crate::workloads::watch::{self, LatencyOrigin};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io;
@@ -36,18 +36,18 @@ const VALUE_SEED: u64 = 1;
 const WATCH_STREAMS: usize = 10;
 const WATCH_CONNS: usize = 10;
 /// Maximum measurement time, even if the background workload runs longer.
-const DISTURBED_MAX: Duration = Duration::from_secs(120);
+const BACKGROUND_RUN_MAX: Duration = Duration::from_secs(120);
 /// Pause between rounds, so that tearing down one round's watchers does not affect the next.
-const SETTLE: Duration = Duration::from_millis(100);
+const ROUND_GAP: Duration = Duration::from_millis(100);
 
 /// Name prefix of each run's data directory.
 const RUN_DIR: &str = "oxetcd-bench";
 
 /// Runs benchmarks. Holds the run settings and the preloaded data directories that runs start from.
 #[derive(Debug)]
-pub struct Measure {
+pub struct RowRunner {
     pub sizes: Sizes,
-    pub place: Place,
+    pub env: ServerEnv,
     pub duration: Duration,
     pub warmup: Duration,
     /// Approximate duration of each round when a run alternates between the baseline and the loaded case.
@@ -59,15 +59,15 @@ pub struct Measure {
 
 /// The results of one benchmark run: named metrics in table order, and error counts.
 #[derive(Clone, Debug, Default)]
-pub struct Figures {
+pub struct RunStats {
     pub metrics: Vec<(&'static str, f64)>,
     pub errors: BTreeMap<String, u64>,
 }
 
-impl Figures {
+impl RunStats {
     /// Returns the result of a run that failed without producing metrics.
-    pub fn of_error(error: &io::Error) -> Figures {
-        Figures { metrics: Vec::new(), errors: BTreeMap::from([(format!("run failed: {error}"), 1)]) }
+    pub fn from_error(error: &io::Error) -> RunStats {
+        RunStats { metrics: Vec::new(), errors: BTreeMap::from([(format!("run failed: {error}"), 1)]) }
     }
 
     /// Returns the load generator's CPU time per request as a fraction of the server's.
@@ -84,56 +84,56 @@ impl Figures {
         self.metrics.push((name, value));
     }
 
-    fn rate_and_times(&mut self, samples: &Samples, elapsed: Duration) {
+    fn add_rate_and_latency(&mut self, samples: &Samples, elapsed: Duration) {
         let distribution = samples.distribution();
         self.push(RATE, distribution.len() as f64 / elapsed.as_secs_f64().max(f64::MIN_POSITIVE));
         for (name, percentile) in [(P50, 50.0), ("p90 ms", 90.0), (P99, 99.0), ("p99.9 ms", 99.9)] {
             self.push(name, distribution.percentile(percentile) * 1e3);
         }
-        self.note_errors(samples);
+        self.add_errors(samples);
     }
 
     /// Adds the throughput and latency of the puts in a watch benchmark.
-    fn puts(&mut self, samples: &Samples, elapsed: Duration) {
+    fn add_put_stats(&mut self, samples: &Samples, elapsed: Duration) {
         let distribution = samples.distribution();
         self.push("puts /s", distribution.len() as f64 / elapsed.as_secs_f64().max(f64::MIN_POSITIVE));
         self.push("put p50 ms", distribution.percentile(50.0) * 1e3);
         self.push(PUT_P99, distribution.percentile(99.0) * 1e3);
-        self.note_errors(samples);
+        self.add_errors(samples);
     }
 
-    fn note_errors(&mut self, samples: &Samples) {
+    fn add_errors(&mut self, samples: &Samples) {
         for (text, count) in samples.errors() {
             *self.errors.entry(text.clone()).or_default() += count;
         }
     }
 
     /// Adds the ratio of the loaded p99 to the baseline p99 as metric `name`, and the baseline's p50, p90 and p99 as `names`.
-    fn against_calm(&mut self, name: &'static str, one: &Samples, calm: &Samples, names: [&'static str; 3]) {
-        self.note_errors(calm);
-        if one.is_empty() || calm.is_empty() {
+    fn add_baseline_ratio(&mut self, name: &'static str, loaded: &Samples, baseline: &Samples, names: [&'static str; 3]) {
+        self.add_errors(baseline);
+        if loaded.is_empty() || baseline.is_empty() {
             self.errors.insert(format!("{name}: no request succeeded in the baseline run or in the loaded run"), 1);
             return;
         }
-        let calm = calm.distribution();
-        self.push(name, one.distribution().percentile(99.0) / calm.percentile(99.0));
+        let baseline = baseline.distribution();
+        self.push(name, loaded.distribution().percentile(99.0) / baseline.percentile(99.0));
         for (name, percentile) in names.into_iter().zip([50.0, 90.0, 99.0]) {
-            self.push(name, calm.percentile(percentile) * 1e3);
+            self.push(name, baseline.percentile(percentile) * 1e3);
         }
     }
 
-    fn cost(&mut self, servers: &Option<[Usage; 2]>, own: Duration, operations: u64) {
+    fn add_usage(&mut self, servers: &Option<[Usage; 2]>, own_cpu: Duration, operations: u64) {
         let Some([before, after]) = servers else {
             self.errors.insert("a server exited during the run".to_owned(), 1);
             return;
         };
         let per_op = |cpu: Duration| cpu.as_secs_f64() * 1e6 / operations.max(1) as f64;
         self.push(SERVER_CPU, per_op(after.cpu.saturating_sub(before.cpu)));
-        self.push(LOAD_CPU, per_op(own));
-        self.memory(after);
+        self.push(LOAD_CPU, per_op(own_cpu));
+        self.add_memory(after);
     }
 
-    fn memory(&mut self, usage: &Usage) {
+    fn add_memory(&mut self, usage: &Usage) {
         let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
         self.push(RSS_ANON, mib(usage.rss_anon));
         self.push("VmRSS MiB", mib(usage.vm_rss));
@@ -146,11 +146,11 @@ pub const RATE: &str = "rate /s";
 pub const P50: &str = "p50 ms";
 pub const P99: &str = "p99 ms";
 /// Names of the metrics that compare a server with itself in the same run: with fewer clients, without background load, or without watchers.
-pub const RATE_TO_FEW: &str = "rate ÷ that of 1000 clients";
-pub const P99_TO_CALM: &str = "p99 ÷ undisturbed";
-pub const P99_TO_CALM_AFTER: &str = "p99 ÷ undisturbed after";
-pub const PUT_P99_TO_CALM: &str = "put p99 ÷ unwatched";
-const CALM: [&str; 3] = ["calm: p50 ms", "calm: p90 ms", "calm: p99 ms"];
+pub const RATE_TO_REFERENCE: &str = "rate ÷ that of 1000 clients";
+pub const P99_TO_BASELINE: &str = "p99 ÷ undisturbed";
+pub const P99_TO_BASELINE_AFTER: &str = "p99 ÷ undisturbed after";
+pub const PUT_P99_TO_BASELINE: &str = "put p99 ÷ unwatched";
+const BASELINE: [&str; 3] = ["calm: p50 ms", "calm: p90 ms", "calm: p99 ms"];
 const AFTER: [&str; 3] = ["after: p50 ms", "after: p90 ms", "after: p99 ms"];
 pub const PUT_P99: &str = "put p99 ms";
 pub const RSS_ANON: &str = "RssAnon MiB";
@@ -161,35 +161,35 @@ pub const LOAD_CPU: &str = "load CPU µs/op";
 /// Name of the metric for CPU steal time during a run, summed over all virtual CPUs.
 pub const STOLEN: &str = "stolen % of a core";
 
-impl Measure {
+impl RowRunner {
     /// Starts the server, with preloaded data if needed, and runs the benchmark `row`.
-    pub fn row(&mut self, row: &Row, side: &Side) -> io::Result<Figures> {
-        let mut server = match row.state(&self.sizes) {
-            None => Running::start(side, &self.place, RUN_DIR)?,
-            Some(state) => self.seeded(side, state)?,
+    pub fn run(&mut self, row: &Row, spec: &ServerSpec) -> io::Result<RunStats> {
+        let mut server = match row.dataset(&self.sizes) {
+            None => RunningServer::start(spec, &self.env, RUN_DIR)?,
+            Some(state) => self.seeded(spec, state)?,
         };
-        let (begun, stolen) = (Instant::now(), procs::stolen());
-        let mut figures = match row.kind {
-            Kind::Load => self.load(row, &mut server),
-            Kind::Watch { keys, rate } => self.watch(row, &server, keys, rate),
-            Kind::Open { disturbance } => self.open(row, &server, disturbance),
-            _ => self.closed(row, &server),
+        let (started, stolen) = (Instant::now(), procs::steal_time());
+        let mut stats = match row.kind {
+            Kind::Load => self.measure_bulk_load(row, &mut server),
+            Kind::Watch { keys, rate } => self.measure_watch(row, &server, keys, rate),
+            Kind::OpenLoop { background } => self.measure_open_loop(row, &server, background),
+            _ => self.measure_closed_loop(row, &server),
         }?;
         // Report steal time, summed over all CPUs. A few percent on the server or load core is enough for the hypervisor to dominate the p99.
-        if let Some((before, after)) = stolen.zip(procs::stolen()) {
-            figures.push(STOLEN, 100.0 * after.saturating_sub(before).div_duration_f64(begun.elapsed()));
+        if let Some((before, after)) = stolen.zip(procs::steal_time()) {
+            stats.push(STOLEN, 100.0 * after.saturating_sub(before).div_duration_f64(started.elapsed()));
         }
-        Ok(figures)
+        Ok(stats)
     }
 
     /// Measures the server's closed-loop put rate, using the client count of the open-loop benchmarks.
-    pub fn peak(&mut self, side: &Side) -> io::Result<f64> {
+    pub fn peak(&mut self, spec: &ServerSpec) -> io::Result<f64> {
         let row = Row { name: "peak".to_owned(), kind: Kind::Put { single: false }, clients: self.sizes.open_clients };
-        Ok(self.row(&row, side)?.get(RATE).unwrap_or_default())
+        Ok(self.run(&row, spec)?.get(RATE).unwrap_or_default())
     }
 
     fn space(&self, size: u64, sequential: bool) -> KeySpace {
-        KeySpace { key_size: KEY_SIZE, size, sequential, as_etcd: false }
+        KeySpace { key_size: KEY_SIZE, size, sequential, go_compatible: false }
     }
 
     fn value(&self) -> Bytes {
@@ -201,8 +201,8 @@ impl Measure {
     }
 
     /// Returns a closed-loop plan for `row` that also samples the resource usage of `server`.
-    fn plan_for(server: &Running, row: &Row) -> Plan {
-        Plan { servers: server.pids(), ..Measure::plan(&server.target(), row.conns(), row.clients) }
+    fn plan_for(server: &RunningServer, row: &Row) -> Plan {
+        Plan { servers: server.pids(), ..RowRunner::plan(&server.target(), row.conns(), row.clients) }
     }
 
     /// Returns a closed-loop plan without a rate limit or a stop condition.
@@ -214,7 +214,7 @@ impl Measure {
             threads: 1,
             total: None,
             duration: None,
-            over: None,
+            stop: None,
             pace: Pace::Unlimited,
             sample: false,
             servers: Vec::new(),
@@ -222,12 +222,12 @@ impl Measure {
     }
 
     /// Starts a server on a copy of the preloaded data described by `state`.
-    fn seeded(&mut self, side: &Side, state: State) -> io::Result<Running> {
+    fn seeded(&mut self, spec: &ServerSpec, state: Dataset) -> io::Result<RunningServer> {
         let keys =
             TxnPut { space: self.space(state.keys, true), value: self.value(), ops: PRELOAD_OPS.min(state.keys) };
         let history = self.put(state.keys, false);
-        let load = |server: &Running| preload(&server.target(), state, keys, history);
-        self.seeds.start(side, state, &self.place, load)
+        let load = |server: &RunningServer| preload(&server.target(), state, keys, history);
+        self.seeds.start(spec, state, &self.env, load)
     }
 
     fn run_closed(&self, row: &Row, plan: &Plan) -> io::Result<Outcome> {
@@ -235,11 +235,11 @@ impl Measure {
         match row.kind {
             Kind::Put { single } => runner::run(plan, &Arc::new(self.put(if single { 1 } else { keys }, false))),
             Kind::Range { serializable } => {
-                runner::run(plan, &Arc::new(Range::of_space(self.space(keys, false), serializable)))
+                runner::run(plan, &Arc::new(Range::single_keys(self.space(keys, false), serializable)))
             }
             Kind::Lease => runner::run(plan, &Arc::new(KeepAlive)),
             Kind::TxnMixed => runner::run(plan, &Arc::new(self.mixed())),
-            Kind::Open { .. } | Kind::Watch { .. } | Kind::Load => Err(io::Error::other("row is not a closed-loop benchmark")),
+            Kind::OpenLoop { .. } | Kind::Watch { .. } | Kind::Load => Err(io::Error::other("row is not a closed-loop benchmark")),
         }
     }
 
@@ -249,86 +249,86 @@ impl Measure {
         TxnMixed { space, value: self.value(), read, ratio: 1.0 }
     }
 
-    fn closed(&self, row: &Row, server: &Running) -> io::Result<Figures> {
-        let plan = Measure::plan_for(server, row);
-        all_well(&self.run_closed(row, &Plan { duration: Some(self.warmup), ..plan.clone() })?)?;
+    fn measure_closed_loop(&self, row: &Row, server: &RunningServer) -> io::Result<RunStats> {
+        let plan = RowRunner::plan_for(server, row);
+        ensure_no_errors(&self.run_closed(row, &Plan { duration: Some(self.warmup), ..plan.clone() })?)?;
         let plan = Plan { duration: Some(self.duration), ..plan };
-        let few = match row.clients > FEW {
-            true => Some(self.run_closed(row, &Plan { clients: FEW, ..plan.clone() })?),
+        let reference = match row.clients > REFERENCE_CLIENTS {
+            true => Some(self.run_closed(row, &Plan { clients: REFERENCE_CLIENTS, ..plan.clone() })?),
             false => None,
         };
         let outcome = self.run_closed(row, &plan)?;
-        let mut figures = Figures::default();
-        figures.rate_and_times(&together(&outcome), outcome.elapsed);
-        if let Some(few) = few {
-            figures.note_errors(&together(&few));
-            figures.push(RATE_TO_FEW, rate(&outcome) / rate(&few).max(f64::MIN_POSITIVE));
+        let mut stats = RunStats::default();
+        stats.add_rate_and_latency(&merged_samples(&outcome), outcome.elapsed);
+        if let Some(reference) = reference {
+            stats.add_errors(&merged_samples(&reference));
+            stats.push(RATE_TO_REFERENCE, rate(&outcome) / rate(&reference).max(f64::MIN_POSITIVE));
         }
-        figures.cost(&outcome.servers, outcome.own_cpu, outcome.done());
-        Ok(figures)
+        stats.add_usage(&outcome.servers, outcome.own_cpu, outcome.succeeded());
+        Ok(stats)
     }
 
     /// Returns the number of rounds in a run and the duration of each.
     fn rounds(&self) -> (u32, Duration) {
-        let rounds = (self.duration.div_duration_f64(self.round.max(SETTLE)).round() as u32).max(1);
+        let rounds = (self.duration.div_duration_f64(self.round.max(ROUND_GAP)).round() as u32).max(1);
         (rounds, self.duration / rounds)
     }
 
     /// Measures open-loop puts. With a background workload, the puts run for as long as it does and are compared with a baseline taken just before. Workloads that can be stopped at any time alternate with the baseline in rounds.
-    fn open(&self, row: &Row, server: &Running, disturbance: Option<Disturbance>) -> io::Result<Figures> {
+    fn measure_open_loop(&self, row: &Row, server: &RunningServer, background: Option<BackgroundLoad>) -> io::Result<RunStats> {
         let put = Arc::new(self.put(self.sizes.keys, false));
-        let plan = Plan { pace: Pace::Open { rate: self.open_rate }, ..Measure::plan_for(server, row) };
-        let undisturbed = |duration| runner::run(&Plan { duration: Some(duration), ..plan.clone() }, &put);
-        all_well(&undisturbed(self.warmup)?)?;
-        let mut figures = Figures::default();
-        let Some(what) = disturbance else {
-            let calm = undisturbed(self.duration)?;
-            figures.rate_and_times(&together(&calm), calm.elapsed);
-            figures.cost(&calm.servers, calm.own_cpu, calm.done());
-            return Ok(figures);
+        let plan = Plan { pace: Pace::OpenLoop { rate: self.open_rate }, ..RowRunner::plan_for(server, row) };
+        let run_baseline = |duration| runner::run(&Plan { duration: Some(duration), ..plan.clone() }, &put);
+        ensure_no_errors(&run_baseline(self.warmup)?)?;
+        let mut stats = RunStats::default();
+        let Some(workload) = background else {
+            let baseline = run_baseline(self.duration)?;
+            stats.add_rate_and_latency(&merged_samples(&baseline), baseline.elapsed);
+            stats.add_usage(&baseline.servers, baseline.own_cpu, baseline.succeeded());
+            return Ok(stats);
         };
-        let (rounds, each) = if let Disturbance::Watch { .. } = what { self.rounds() } else { (1, self.duration) };
-        let (mut calm, mut disturbed) = (Samples::default(), Samples::default());
-        let (mut elapsed, mut done, mut servers) = (Duration::ZERO, Done::default(), None);
+        let (rounds, round_duration) = if let BackgroundLoad::Watch { .. } = workload { self.rounds() } else { (1, self.duration) };
+        let (mut baseline, mut loaded) = (Samples::default(), Samples::default());
+        let (mut elapsed, mut background_stats, mut servers) = (Duration::ZERO, BackgroundStats::default(), None);
         for _ in 0..rounds {
-            std::thread::sleep(SETTLE);
-            calm.merge(together(&undisturbed(each)?));
-            std::thread::sleep(SETTLE);
-            let (outcome, beside) = beside(what, each, &plan, &put)?;
-            disturbed.merge(together(&outcome));
+            std::thread::sleep(ROUND_GAP);
+            baseline.merge(merged_samples(&run_baseline(round_duration)?));
+            std::thread::sleep(ROUND_GAP);
+            let (outcome, background_result) = run_with_background(workload, round_duration, &plan, &put)?;
+            loaded.merge(merged_samples(&outcome));
             (elapsed, servers) = (elapsed + outcome.elapsed, outcome.servers);
-            match beside {
-                Ok(more) => done = Done { took: done.took + more.took, count: done.count + more.count },
-                Err(failure) => *figures.errors.entry(format!("background workload failed: {failure}")).or_default() += 1,
+            match background_result {
+                Ok(round_stats) => background_stats = BackgroundStats { took: background_stats.took + round_stats.took, count: background_stats.count + round_stats.count },
+                Err(failure) => *stats.errors.entry(format!("background workload failed: {failure}")).or_default() += 1,
             }
         }
         // Extend the baseline to the length of the loaded run, because a longer run is more likely to include a host stall.
         let after = |duration| {
-            std::thread::sleep(SETTLE);
-            undisturbed(duration).map(|outcome| together(&outcome))
+            std::thread::sleep(ROUND_GAP);
+            run_baseline(duration).map(|outcome| merged_samples(&outcome))
         };
-        let (compacts, overtime) = (matches!(what, Disturbance::Compact { .. }), elapsed.saturating_sub(self.duration));
+        let (compacts, overtime) = (matches!(workload, BackgroundLoad::Compact { .. }), elapsed.saturating_sub(self.duration));
         if !compacts && overtime >= self.round {
-            calm.merge(after(overtime)?);
+            baseline.merge(after(overtime)?);
         }
-        figures.rate_and_times(&disturbed, elapsed);
-        figures.against_calm(P99_TO_CALM, &disturbed, &calm, CALM);
+        stats.add_rate_and_latency(&loaded, elapsed);
+        stats.add_baseline_ratio(P99_TO_BASELINE, &loaded, &baseline, BASELINE);
         // Take a second baseline after the compaction. The first one follows the copy of a large database, and a disk that is still busy with it makes the ratio look too good.
         if compacts {
-            figures.against_calm(P99_TO_CALM_AFTER, &disturbed, &after(elapsed)?, AFTER);
+            stats.add_baseline_ratio(P99_TO_BASELINE_AFTER, &loaded, &after(elapsed)?, AFTER);
         }
         // Report only memory, because the background workload's CPU time cannot be attributed to the puts.
         if let Some([_, after]) = &servers {
-            figures.memory(after);
+            stats.add_memory(after);
         }
-        figures.push("disturbance s", done.took.as_secs_f64());
-        figures.push("disturbance count", done.count as f64);
-        Ok(figures)
+        stats.push("disturbance s", background_stats.took.as_secs_f64());
+        stats.push("disturbance count", background_stats.count as f64);
+        Ok(stats)
     }
 
     /// Measures a watch benchmark. If the puts have a fixed rate, rounds alternate with a baseline that has no watchers.
-    fn watch(&self, row: &Row, server: &Running, keys: usize, rate: Option<u64>) -> io::Result<Figures> {
-        let (rounds, each) = if rate.is_some() { self.rounds() } else { (1, self.duration) };
+    fn measure_watch(&self, row: &Row, server: &RunningServer, keys: usize, rate: Option<u64>) -> io::Result<RunStats> {
+        let (rounds, round_duration) = if rate.is_some() { self.rounds() } else { (1, self.duration) };
         let plan = watch::Plan {
             target: server.target(),
             conns: WATCH_CONNS,
@@ -339,20 +339,20 @@ impl Measure {
             value_size: self.sizes.value,
             put_clients: row.clients,
             puts: None,
-            duration: Some(each),
-            pace: rate.map_or(Pace::Unlimited, |rate| Pace::Open { rate: rate as f64 }),
-            origin: Origin::Sent,
+            duration: Some(round_duration),
+            pace: rate.map_or(Pace::Unlimited, |rate| Pace::OpenLoop { rate: rate as f64 }),
+            origin: LatencyOrigin::Sent,
             sample: false,
             servers: server.pids(),
         };
         let unwatched = watch::Plan { streams: 0, ..plan.clone() };
-        well(&watch::run(&watch::Plan { duration: Some(self.warmup), ..unwatched.clone() })?.puts)?;
-        let mut calm = rate.map(|_| Samples::default());
+        ensure_no_sample_errors(&watch::run(&watch::Plan { duration: Some(self.warmup), ..unwatched.clone() })?.puts)?;
+        let mut baseline = rate.map(|_| Samples::default());
         let mut round = || {
-            if let Some(calm) = &mut calm {
-                std::thread::sleep(SETTLE);
-                calm.merge(watch::run(&unwatched)?.puts);
-                std::thread::sleep(SETTLE);
+            if let Some(baseline) = &mut baseline {
+                std::thread::sleep(ROUND_GAP);
+                baseline.merge(watch::run(&unwatched)?.puts);
+                std::thread::sleep(ROUND_GAP);
             }
             watch::run(&plan)
         };
@@ -360,14 +360,14 @@ impl Measure {
         for _ in 1..rounds {
             outcome.merge(round()?);
         }
-        let mut figures = Figures::default();
-        figures.rate_and_times(&outcome.events, outcome.took);
-        figures.puts(&outcome.puts, outcome.puts_took);
-        if let Some(calm) = calm {
-            figures.against_calm(PUT_P99_TO_CALM, &outcome.puts, &calm, CALM);
+        let mut stats = RunStats::default();
+        stats.add_rate_and_latency(&outcome.events, outcome.took);
+        stats.add_put_stats(&outcome.puts, outcome.puts_took);
+        if let Some(baseline) = baseline {
+            stats.add_baseline_ratio(PUT_P99_TO_BASELINE, &outcome.puts, &baseline, BASELINE);
         }
-        figures.cost(&outcome.servers, outcome.own_cpu, outcome.events.len());
-        Ok(figures)
+        stats.add_usage(&outcome.servers, outcome.own_cpu, outcome.events.len());
+        Ok(stats)
     }
 
     /// Returns the first `keys` keys of the key space.
@@ -376,73 +376,73 @@ impl Measure {
         (0..keys).filter_map(|key| encoder.key(key as i64).map(Bytes::copy_from_slice)).collect()
     }
 
-    fn load(&self, row: &Row, server: &mut Running) -> io::Result<Figures> {
-        let plan = Plan { total: Some(self.sizes.load_keys), ..Measure::plan_for(server, row) };
+    fn measure_bulk_load(&self, row: &Row, server: &mut RunningServer) -> io::Result<RunStats> {
+        let plan = Plan { total: Some(self.sizes.load_keys), ..RowRunner::plan_for(server, row) };
         let outcome = runner::run(&plan, &Arc::new(self.put(self.sizes.load_keys, true)))?;
-        let mut figures = Figures::default();
-        figures.rate_and_times(&together(&outcome), outcome.elapsed);
-        figures.cost(&outcome.servers, outcome.own_cpu, outcome.done());
+        let mut stats = RunStats::default();
+        stats.add_rate_and_latency(&merged_samples(&outcome), outcome.elapsed);
+        stats.add_usage(&outcome.servers, outcome.own_cpu, outcome.succeeded());
         server.restart()?;
-        figures.push(RESTART, server.first_read.as_secs_f64());
-        let counting = Instant::now();
-        let count = Control::open(&server.target()).and_then(|mut control| control.count()).map_err(runner::refused)?;
-        figures.push("count after restart ms", counting.elapsed().as_secs_f64() * 1e3);
+        stats.push(RESTART, server.first_read.as_secs_f64());
+        let count_started = Instant::now();
+        let count = Control::open(&server.target()).and_then(|mut control| control.count()).map_err(runner::into_io_error)?;
+        stats.push("count after restart ms", count_started.elapsed().as_secs_f64() * 1e3);
         if u64::try_from(count) != Ok(self.sizes.load_keys) {
-            figures.errors.insert(format!("wrong key count after the restart: {count}"), 1);
+            stats.errors.insert(format!("wrong key count after the restart: {count}"), 1);
         }
         let usage = server.usage()?;
         let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-        figures.push(RSS_ANON_RESTARTED, mib(usage.rss_anon));
-        figures.push("VmRSS restarted MiB", mib(usage.vm_rss));
-        Ok(figures)
+        stats.push(RSS_ANON_RESTARTED, mib(usage.rss_anon));
+        stats.push("VmRSS restarted MiB", mib(usage.vm_rss));
+        Ok(stats)
     }
 }
 
 /// Runs the puts in `plan` for as long as the background workload lasts, and returns the results of both.
-fn beside(
-    what: Disturbance,
+fn run_with_background(
+    workload: BackgroundLoad,
     duration: Duration,
     plan: &Plan,
     put: &Arc<Put>,
-) -> io::Result<(Outcome, Result<Done, Failure>)> {
-    let (issued, over) = (Arc::new(AtomicU64::new(0)), Arc::default());
-    let beside = disturb::start(what, &plan.target, duration, &issued, &over);
-    let plan = Plan { duration: Some(DISTURBED_MAX), over: Some(over), ..plan.clone() };
-    let outcome = runner::run_seen(&plan, put, &issued);
+) -> io::Result<(Outcome, Result<BackgroundStats, Failure>)> {
+    let (issued, finished) = (Arc::new(AtomicU64::new(0)), Arc::default());
+    let handle = background::start(workload, &plan.target, duration, &issued, &finished);
+    let plan = Plan { duration: Some(BACKGROUND_RUN_MAX), stop: Some(finished), ..plan.clone() };
+    let outcome = runner::run_with_progress(&plan, put, &issued);
     // Unblock the background thread even if the load failed to start, so that it can be joined.
     issued.fetch_max(1, Ordering::Relaxed);
-    let done = beside.join().unwrap_or_else(|_| Err(Failure::Transport("background thread panicked".to_owned())));
-    Ok((outcome?, done))
+    let result = handle.join().unwrap_or_else(|_| Err(Failure::Transport("background thread panicked".to_owned())));
+    Ok((outcome?, result))
 }
 
 /// Writes every key once, and then overwrites random keys to build up the revision history.
-fn preload(target: &Target, state: State, keys: TxnPut, history: Put) -> io::Result<()> {
-    let plan = Measure::plan(target, PRELOAD_CLIENTS, PRELOAD_CLIENTS);
+fn preload(target: &Target, state: Dataset, keys: TxnPut, history: Put) -> io::Result<()> {
+    let plan = RowRunner::plan(target, PRELOAD_CLIENTS, PRELOAD_CLIENTS);
     let txns = Plan { total: Some(state.keys.div_ceil(PRELOAD_OPS)), ..plan.clone() };
-    all_well(&runner::run(&txns, &Arc::new(keys))?)?;
+    ensure_no_errors(&runner::run(&txns, &Arc::new(keys))?)?;
     if state.history > 0 {
         let puts = Plan { total: Some(state.history), clients: HISTORY_CLIENTS, ..plan };
-        all_well(&runner::run(&puts, &Arc::new(history))?)?;
+        ensure_no_errors(&runner::run(&puts, &Arc::new(history))?)?;
     }
     Ok(())
 }
 
-fn together(outcome: &Outcome) -> Samples {
+fn merged_samples(outcome: &Outcome) -> Samples {
     let mut all = Samples::default();
-    outcome.lanes.iter().for_each(|lane| all.merge(lane.clone()));
+    outcome.series.iter().for_each(|samples| all.merge(samples.clone()));
     all
 }
 
 fn rate(outcome: &Outcome) -> f64 {
-    outcome.done() as f64 / outcome.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
+    outcome.succeeded() as f64 / outcome.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
 }
 
 /// Returns an error if any preload or warm-up request failed.
-fn all_well(outcome: &Outcome) -> io::Result<()> {
-    outcome.lanes.iter().try_for_each(well)
+fn ensure_no_errors(outcome: &Outcome) -> io::Result<()> {
+    outcome.series.iter().try_for_each(ensure_no_sample_errors)
 }
 
-fn well(samples: &Samples) -> io::Result<()> {
+fn ensure_no_sample_errors(samples: &Samples) -> io::Result<()> {
     match samples.errors().iter().next() {
         Some((error, count)) => Err(io::Error::other(format!("{error} ({count} times) before the measurement"))),
         None => Ok(()),

@@ -1,6 +1,6 @@
 //! The benchmarks that `compare` can run. Each one is a named row of the result table.
 
-use super::disturb::Disturbance;
+use super::background::BackgroundLoad;
 use std::fmt;
 
 /// The benchmarks selected by `--rows all`, in table order.
@@ -71,8 +71,8 @@ pub enum Kind {
     Lease,
     TxnMixed,
     /// Open-loop puts at a fixed rate, with latency measured from the scheduled send time.
-    Open {
-        disturbance: Option<Disturbance>,
+    OpenLoop {
+        background: Option<BackgroundLoad>,
     },
     /// Watchers spread over `keys` keys, with `rate` puts per second to those keys, or as many as possible if `rate` is `None`.
     Watch {
@@ -85,7 +85,7 @@ pub enum Kind {
 
 /// The data that is loaded into a server before a benchmark starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct State {
+pub struct Dataset {
     pub keys: u64,
     /// Number of additional puts to random keys after all keys were created.
     pub history: u64,
@@ -103,8 +103,8 @@ impl Row {
     /// Parses a benchmark name such as `put-64` or `open-put-compact`. Any positive client count is accepted.
     pub fn parse(name: &str, sizes: &Sizes) -> Option<Row> {
         let row = |kind, clients| Some(Row { name: name.to_owned(), kind, clients });
-        if let Some(disturbance) = name.strip_prefix("open-put") {
-            return row(Kind::Open { disturbance: disturbance_of(disturbance, sizes)? }, sizes.open_clients);
+        if let Some(background) = name.strip_prefix("open-put") {
+            return row(Kind::OpenLoop { background: background_from_suffix(background, sizes)? }, sizes.open_clients);
         }
         if name == "load" {
             return row(Kind::Load, LOAD_CLIENTS);
@@ -115,7 +115,7 @@ impl Row {
             let clients = if rate.is_some() { PACED_PUT_CLIENTS } else { sizes.watch_put_clients };
             return row(Kind::Watch { keys: keys.parse().ok().filter(|keys| *keys > 0)?, rate }, clients);
         }
-        row(closed(start)?, last.parse().ok().filter(|clients| *clients > 0)?)
+        row(closed_loop_kind(start)?, last.parse().ok().filter(|clients| *clients > 0)?)
     }
 
     /// Returns the number of connections: one per client, up to 100.
@@ -124,19 +124,19 @@ impl Row {
     }
 
     /// Returns the data to preload, or `None` if the benchmark starts with an empty server.
-    pub fn state(&self, sizes: &Sizes) -> Option<State> {
+    pub fn dataset(&self, sizes: &Sizes) -> Option<Dataset> {
         let history = match self.kind {
-            Kind::Open { disturbance } => disturbance.map_or(0, Disturbance::history),
+            Kind::OpenLoop { background } => background.map_or(0, BackgroundLoad::history),
             Kind::Put { single: false } | Kind::Range { .. } | Kind::TxnMixed => 0,
             Kind::Put { single: true } | Kind::Lease | Kind::Watch { .. } | Kind::Load => return None,
         };
-        Some(State { keys: sizes.keys, history })
+        Some(Dataset { keys: sizes.keys, history })
     }
 
     /// Returns the fraction of measured requests that wait for a disk sync.
-    pub fn writes(&self) -> f64 {
+    pub fn write_fraction(&self) -> f64 {
         match self.kind {
-            Kind::Put { .. } | Kind::Open { .. } | Kind::Load => 1.0,
+            Kind::Put { .. } | Kind::OpenLoop { .. } | Kind::Load => 1.0,
             Kind::TxnMixed => 0.5,
             Kind::Range { .. } | Kind::Lease | Kind::Watch { .. } => 0.0,
         }
@@ -144,31 +144,31 @@ impl Row {
 
     /// Returns whether the benchmark sends requests at a fixed rate.
     pub fn is_paced(&self) -> bool {
-        matches!(self.kind, Kind::Open { .. } | Kind::Watch { rate: Some(_), .. })
+        matches!(self.kind, Kind::OpenLoop { .. } | Kind::Watch { rate: Some(_), .. })
     }
 }
 
 const CONNS_MAX: usize = 100;
 /// Benchmarks with more clients than this are also run with this client count, to show how throughput scales.
-pub const FEW: usize = 1000;
+pub const REFERENCE_CLIENTS: usize = 1000;
 /// Number of clients in the `load` benchmark.
 pub const LOAD_CLIENTS: usize = 256;
 /// Number of put clients in the fixed-rate watch benchmarks.
 const PACED_PUT_CLIENTS: usize = 16;
 
-fn disturbance_of(name: &str, sizes: &Sizes) -> Option<Option<Disturbance>> {
+fn background_from_suffix(name: &str, sizes: &Sizes) -> Option<Option<BackgroundLoad>> {
     Some(match name {
         "" => None,
-        "-watch" => Some(Disturbance::Watch { behind: sizes.behind }),
-        "-compact" => Some(Disturbance::Compact { revisions: sizes.compacted }),
-        "-defrag" => Some(Disturbance::Defragment),
-        "-list" => Some(Disturbance::List { keys: sizes.keys, distinct: false }),
-        "-list-distinct" => Some(Disturbance::List { keys: sizes.keys, distinct: true }),
+        "-watch" => Some(BackgroundLoad::Watch { behind: sizes.behind }),
+        "-compact" => Some(BackgroundLoad::Compact { revisions: sizes.compacted }),
+        "-defrag" => Some(BackgroundLoad::Defragment),
+        "-list" => Some(BackgroundLoad::List { keys: sizes.keys, distinct: false }),
+        "-list-distinct" => Some(BackgroundLoad::List { keys: sizes.keys, distinct: true }),
         _ => return None,
     })
 }
 
-fn closed(name: &str) -> Option<Kind> {
+fn closed_loop_kind(name: &str) -> Option<Kind> {
     Some(match name {
         "put" => Kind::Put { single: false },
         "put-one" => Kind::Put { single: true },
@@ -203,30 +203,30 @@ pub mod tests {
     };
 
     #[test]
-    fn every_row_of_all_has_a_meaning_and_its_own_name() {
+    fn all_row_names_parse() {
         for name in ALL {
             assert_eq!(Row::parse(name, &SIZES).map(|row| row.name).as_deref(), Some(name));
         }
     }
 
     #[test]
-    fn saturated_watch_rows_put_with_clients_of_their_own() {
+    fn saturated_watch_rows_use_configured_put_clients() {
         let row = |name| Row::parse(name, &SIZES).map(|row| (row.kind, row.clients));
         assert_eq!(row("watch-1-500"), Some((Kind::Watch { keys: 1, rate: Some(500) }, PACED_PUT_CLIENTS)));
         assert_eq!(row("watch-100-max"), Some((Kind::Watch { keys: 100, rate: None }, 32)));
     }
 
     #[test]
-    fn client_counts_are_free() {
+    fn parses_any_client_count_and_rejects_invalid_names() {
         let row = Row::parse("range-l-16000", &SIZES);
         assert_eq!(
             row.as_ref().map(|row| (row.kind, row.clients, row.conns())),
             Some((Kind::Range { serializable: false }, 16_000, 100))
         );
         let row = Row::parse("open-put-compact", &SIZES);
-        let state = State { keys: 100, history: 60 };
-        assert_eq!(row.map(|row| (row.clients, row.state(&SIZES))), Some((64, Some(state))));
-        for wrong in [
+        let state = Dataset { keys: 100, history: 60 };
+        assert_eq!(row.map(|row| (row.clients, row.dataset(&SIZES))), Some((64, Some(state))));
+        for invalid in [
             "",
             "put",
             "put-0",
@@ -238,7 +238,7 @@ pub mod tests {
             "watch-1-fast",
             "get-5",
         ] {
-            assert_eq!(Row::parse(wrong, &SIZES), None, "{wrong}");
+            assert_eq!(Row::parse(invalid, &SIZES), None, "{invalid}");
         }
     }
 }

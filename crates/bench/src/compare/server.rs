@@ -16,36 +16,36 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Maximum startup time. It is long because a server that restarts with a million keys must read them first.
-const START_PATIENCE: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time that a server has to shut down before it is killed.
-const STOP_PATIENCE: Duration = Duration::from_secs(30);
-const STOP_CHECK: Duration = Duration::from_millis(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Flag that sets a backend quota of 16 GiB, which no benchmark reaches.
 const QUOTA: &str = "--quota-backend-bytes=17179869184";
 
 /// The name and command line of one of the two servers being compared.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Side {
+pub struct ServerSpec {
     pub name: String,
     /// The binary, followed by any extra flags.
     pub command: Vec<String>,
 }
 
-impl Side {
+impl ServerSpec {
     /// Parses `name=COMMAND`. Without the `name=` part, the name is taken from the last path component.
-    pub fn parse(text: &str) -> Option<Side> {
+    pub fn parse(text: &str) -> Option<ServerSpec> {
         let (name, command) = match text.split_once('=') {
             Some((name, command)) if !name.contains(['/', ' ']) => (name.to_owned(), command),
             _ => (Path::new(text).file_name()?.to_string_lossy().into_owned(), text),
         };
         let command: Vec<String> = command.split_whitespace().map(str::to_owned).collect();
-        (!command.is_empty()).then_some(Side { name, command })
+        (!command.is_empty()).then_some(ServerSpec { name, command })
     }
 }
 
 /// The environment that both servers run in: directory, CPU core, cluster size and TLS.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct ServerEnv {
     /// Parent of the data directories. It must be on a real disk.
     pub dir: PathBuf,
     pub core: Option<usize>,
@@ -57,7 +57,7 @@ pub struct Place {
 /// Certificates for mutual TLS on client and peer connections.
 #[derive(Clone, Debug)]
 pub struct Certs {
-    folder: PathBuf,
+    dir: PathBuf,
     client: Arc<tls::Client>,
 }
 
@@ -66,22 +66,22 @@ impl Certs {
     ///
     /// # Errors
     /// Fails if a file is missing or invalid.
-    pub fn open(folder: &Path) -> Result<Certs, String> {
+    pub fn open(dir: &Path) -> Result<Certs, String> {
         // Use an absolute path, so that the servers' flags do not depend on their working directory.
-        let folder = folder.canonicalize().map_err(|e| format!("{}: {e}", folder.display()))?;
-        let path = |name: &str| folder.join(name).display().to_string();
+        let dir = dir.canonicalize().map_err(|e| format!("{}: {e}", dir.display()))?;
+        let path = |name: &str| dir.join(name).display().to_string();
         let settings = tls::Settings {
             cert: path("client.crt"),
             key: path("client.key"),
             trusted_ca: path("ca.crt"),
             ..tls::Settings::default()
         };
-        let client = tls::Live::open(settings).and_then(|live| tls::Client::new(live, &["h2"]))?;
-        Ok(Certs { folder, client: Arc::new(client) })
+        let client = tls::CertStore::open(settings).and_then(|live| tls::Client::new(live, &["h2"]))?;
+        Ok(Certs { dir, client: Arc::new(client) })
     }
 
     fn flags(&self) -> Vec<String> {
-        let file = |flag: &str, name: &str| format!("--{flag}={}", self.folder.join(name).display());
+        let file = |flag: &str, name: &str| format!("--{flag}={}", self.dir.join(name).display());
         vec![
             file("cert-file", "server.crt"),
             file("key-file", "server.key"),
@@ -132,9 +132,9 @@ struct Ports {
 
 /// A running server with one or more members. Dropping it stops them.
 #[derive(Debug)]
-pub struct Running {
-    side: Side,
-    place: Place,
+pub struct RunningServer {
+    spec: ServerSpec,
+    env: ServerEnv,
     dir: TempDir,
     ports: Vec<Ports>,
     children: Vec<Child>,
@@ -142,34 +142,34 @@ pub struct Running {
     pub first_read: Duration,
 }
 
-impl Running {
+impl RunningServer {
     /// Starts the server in a new directory whose name starts with `name`, and waits until it serves reads.
-    pub fn start(side: &Side, place: &Place, name: &str) -> io::Result<Running> {
-        let dir = TempDir::new(&place.dir, name)?;
-        let ports = (0..place.members.max(1)).map(|_| free_ports()).collect::<io::Result<Vec<_>>>()?;
-        Running::launched(side, place, dir, ports)
+    pub fn start(spec: &ServerSpec, env: &ServerEnv, name: &str) -> io::Result<RunningServer> {
+        let dir = TempDir::new(&env.dir, name)?;
+        let ports = (0..env.members.max(1)).map(|_| free_ports()).collect::<io::Result<Vec<_>>>()?;
+        RunningServer::start_in(spec, env, dir, ports)
     }
 
     /// Starts a new server on a copy of this server's data. Call [`RunningServer::shutdown`] first. The ports are reused, because members have persisted each other's peer URLs.
-    pub fn copied(&self) -> io::Result<Running> {
-        let dir = TempDir::new(&self.place.dir, &format!("copy-{}", self.side.name))?;
-        copy::folder(self.dir.path(), dir.path())?;
-        Running::launched(&self.side, &self.place, dir, self.ports.clone())
+    pub fn start_copy(&self) -> io::Result<RunningServer> {
+        let dir = TempDir::new(&self.env.dir, &format!("copy-{}", self.spec.name))?;
+        copy::copy_dir(self.dir.path(), dir.path())?;
+        RunningServer::start_in(&self.spec, &self.env, dir, self.ports.clone())
     }
 
-    fn launched(side: &Side, place: &Place, dir: TempDir, ports: Vec<Ports>) -> io::Result<Running> {
-        let (side, place) = (side.clone(), place.clone());
-        let mut running = Running { side, place, dir, ports, children: Vec::new(), first_read: Duration::ZERO };
-        running.launch()?;
-        Ok(running)
+    fn start_in(spec: &ServerSpec, env: &ServerEnv, dir: TempDir, ports: Vec<Ports>) -> io::Result<RunningServer> {
+        let (spec, env) = (spec.clone(), env.clone());
+        let mut server = RunningServer { spec, env, dir, ports, children: Vec::new(), first_read: Duration::ZERO };
+        server.launch()?;
+        Ok(server)
     }
 
     /// Stops the server and keeps its data until this value is dropped. Returns an error if a member had to be killed.
-    pub fn rest(&mut self) -> io::Result<()> {
+    pub fn shutdown(&mut self) -> io::Result<()> {
         if self.stop() {
             return Ok(());
         }
-        Err(io::Error::other(format!("{} did not exit within {STOP_PATIENCE:?}", self.side.name)))
+        Err(io::Error::other(format!("{} did not exit within {STOP_TIMEOUT:?}", self.spec.name)))
     }
 
     /// Restarts the server on the same data and updates `first_read`.
@@ -179,26 +179,26 @@ impl Running {
     }
 
     fn launch(&mut self) -> io::Result<()> {
-        let since = Instant::now();
+        let started = Instant::now();
         for member in 0..self.ports.len() {
             let mut command = self.command(member)?;
-            self.children.push(affinity::started_on(self.place.core, || command.spawn())?);
+            self.children.push(affinity::with_affinity(self.env.core, || command.spawn())?);
         }
         let target = self.any_target();
         let children = &mut self.children;
         let alive = || children.iter_mut().all(|child| matches!(child.try_wait(), Ok(None)));
-        match control::first_read(&target, since, START_PATIENCE, alive) {
+        match control::first_read(&target, started, START_TIMEOUT, alive) {
             Ok(took) => {
                 self.first_read = took;
                 Ok(())
             }
-            Err(error) => Err(io::Error::other(format!("{} did not become ready: {error}\n{}", self.side.name, self.log()))),
+            Err(error) => Err(io::Error::other(format!("{} did not become ready: {error}\n{}", self.spec.name, self.log()))),
         }
     }
 
     fn command(&self, member: usize) -> io::Result<Command> {
-        let (program, flags) = self.side.command.split_first().ok_or_else(|| io::Error::other("server command is empty"))?;
-        let certs = self.place.certs.as_ref();
+        let (program, flags) = self.spec.command.split_first().ok_or_else(|| io::Error::other("server command is empty"))?;
+        let certs = self.env.certs.as_ref();
         let scheme = if certs.is_some() { "https" } else { "http" };
         let url = |port: u16| format!("{scheme}://127.0.0.1:{port}");
         let Ports { client, peer } = self.ports[member];
@@ -236,18 +236,18 @@ impl Running {
     }
 
     fn target_at(&self, port: u16) -> Target {
-        let secure = self.place.certs.as_ref().map(|certs| certs.client.clone());
-        Target { secure, ..Target::new(&format!("127.0.0.1:{port}")) }
+        let tls_client = self.env.certs.as_ref().map(|certs| certs.client.clone());
+        Target { tls_client, ..Target::new(&format!("127.0.0.1:{port}")) }
     }
 
     /// Returns the endpoint to send load to: the leader, or the first member if no leader is found.
     pub fn target(&self) -> Target {
         let targets = self.ports.iter().map(|ports| self.target_at(ports.client));
-        let leads = |target: &Target| {
+        let is_leader = |target: &Target| {
             let status = Control::open(target).and_then(|mut control| control.status());
             status.is_ok_and(|status| status.header.is_some_and(|header| header.member_id == status.leader))
         };
-        let mut targets = targets.filter(|target| self.ports.len() == 1 || leads(target));
+        let mut targets = targets.filter(|target| self.ports.len() == 1 || is_leader(target));
         targets.next().unwrap_or_else(|| self.any_target())
     }
 
@@ -263,32 +263,32 @@ impl Running {
 
     /// Stops all members. Returns `false` if any had to be killed.
     fn stop(&mut self) -> bool {
-        let mut willingly = true;
+        let mut graceful = true;
         for mut child in self.children.drain(..) {
-            willingly &= end(&mut child);
+            graceful &= terminate(&mut child);
         }
-        willingly
+        graceful
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningServer {
     fn drop(&mut self) {
         self.stop();
     }
 }
 
 /// Sends SIGTERM to `child` and waits for it to exit. On timeout, kills it and returns `false`.
-pub fn end(child: &mut Child) -> bool {
+pub fn terminate(child: &mut Child) -> bool {
     if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
         // Ignore the error, because the process may already have exited.
         let _ = kill_process(pid, Signal::TERM);
     }
-    let since = Instant::now();
-    while since.elapsed() < STOP_PATIENCE {
+    let started = Instant::now();
+    while started.elapsed() < STOP_TIMEOUT {
         if !matches!(child.try_wait(), Ok(None)) {
             return true;
         }
-        std::thread::sleep(STOP_CHECK);
+        std::thread::sleep(STOP_POLL_INTERVAL);
     }
     let _ = child.kill();
     let _ = child.wait();
@@ -305,10 +305,10 @@ fn free_ports() -> io::Result<Ports> {
 
 /// Returns an unused port, which is different on each call. The search starts at an offset derived from the PID.
 fn free_port() -> io::Result<u16> {
-    let start = std::process::id().wrapping_mul(PORTS_APART) as u16;
+    let start = std::process::id().wrapping_mul(PORT_STRIDE) as u16;
     for _ in PORTS {
-        let place = start.wrapping_add(PORTS_TRIED.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u16;
-        let port = PORTS.start + place;
+        let offset = start.wrapping_add(PORTS_TRIED.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u16;
+        let port = PORTS.start + offset;
         if TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return Ok(port);
         }
@@ -317,23 +317,23 @@ fn free_port() -> io::Result<u16> {
 }
 
 /// Distance between the first ports of processes with consecutive PIDs. It exceeds the number of ports that a typical run tries.
-const PORTS_APART: u32 = 211;
+const PORT_STRIDE: u32 = 211;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_side_is_a_name_and_a_command() {
-        let side = |name: &str, command: &[&str]| {
-            Some(Side { name: name.to_owned(), command: command.iter().map(|word| (*word).to_owned()).collect() })
+    fn parses_server_name_and_command() {
+        let spec = |name: &str, command: &[&str]| {
+            Some(ServerSpec { name: name.to_owned(), command: command.iter().map(|word| (*word).to_owned()).collect() })
         };
         assert_eq!(
-            Side::parse("go=/usr/bin/etcd --snapshot-count=5"),
-            side("go", &["/usr/bin/etcd", "--snapshot-count=5"])
+            ServerSpec::parse("go=/usr/bin/etcd --snapshot-count=5"),
+            spec("go", &["/usr/bin/etcd", "--snapshot-count=5"])
         );
-        assert_eq!(Side::parse("/usr/bin/etcd"), side("etcd", &["/usr/bin/etcd"]));
-        assert_eq!(Side::parse("/usr/bin/etcd --x=y"), side("etcd --x=y", &["/usr/bin/etcd", "--x=y"]));
-        assert_eq!(Side::parse("go="), None);
+        assert_eq!(ServerSpec::parse("/usr/bin/etcd"), spec("etcd", &["/usr/bin/etcd"]));
+        assert_eq!(ServerSpec::parse("/usr/bin/etcd --x=y"), spec("etcd --x=y", &["/usr/bin/etcd", "--x=y"]));
+        assert_eq!(ServerSpec::parse("go="), None);
     }
 }

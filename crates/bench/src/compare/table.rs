@@ -1,18 +1,18 @@
 //! Formats comparison results as a Markdown table of medians, ratios and ranges.
 
-use super::measure::{Figures, P50, RATE, SERVER_CPU};
+use super::measure::{RunStats, P50, RATE, SERVER_CPU};
 use super::rows::{Kind, Row};
 use crate::floors::Floors;
 use std::fmt::Write;
 
 /// The runs of one benchmark, as (first server, second server) pairs in execution order.
-pub type Pairs = Vec<(Figures, Figures)>;
+pub type Pairs = Vec<(RunStats, RunStats)>;
 
 /// All benchmarks with their runs, in execution order.
 pub type Results = Vec<(Row, Pairs)>;
 
 /// Returns the table header for the servers named `a` and `b`.
-pub fn head(a: &str, b: &str) -> String {
+pub fn header(a: &str, b: &str) -> String {
     format!(
         "| row | metric | {a}: median (min–max) | {b}: median (min–max) | {a} ÷ {b}: median (min–max) | % of floor {a} / {b} |\n\
          |---|---|---|---|---|---|\n"
@@ -24,14 +24,14 @@ pub fn lines(row: &Row, pairs: &Pairs, floors: &Floors) -> String {
     let mut text = String::new();
     // Take the metric names from the most complete run, because a failed run has none.
     let metrics = pairs.iter().flat_map(|(a, b)| [&a.metrics, &b.metrics]).max_by_key(|metrics| metrics.len());
-    for (place, (metric, _)) in metrics.into_iter().flatten().enumerate() {
+    for (index, (metric, _)) in metrics.into_iter().flatten().enumerate() {
         let values: Vec<(f64, f64)> =
             pairs.iter().filter_map(|(a, b)| Some((a.get(metric)?, b.get(metric)?))).collect();
-        let name = if place == 0 { row.name.as_str() } else { "" };
+        let name = if index == 0 { row.name.as_str() } else { "" };
         // Writing to a String cannot fail.
         let _ = writeln!(text, "| {name} | {metric} | {} |", cells(row, metric, &values, floors));
     }
-    errors(&mut text, pairs);
+    write_errors(&mut text, pairs);
     text
 }
 
@@ -39,7 +39,7 @@ fn cells(row: &Row, metric: &str, values: &[(f64, f64)], floors: &Floors) -> Str
     let a: Vec<f64> = values.iter().map(|(a, _)| *a).collect();
     let b: Vec<f64> = values.iter().map(|(_, b)| *b).collect();
     let ratios = ratios(values.iter().copied());
-    let floor = match (share(row, metric, &a, floors), share(row, metric, &b, floors)) {
+    let floor = match (percent_of_floor(row, metric, &a, floors), percent_of_floor(row, metric, &b, floors)) {
         (Some(a), Some(b)) => format!("{a:.0} % / {b:.0} %"),
         _ => String::new(),
     };
@@ -49,27 +49,27 @@ fn cells(row: &Row, metric: &str, values: &[(f64, f64)], floors: &Floors) -> Str
 /// Returns how close a metric is to its floor (the same measurement without etcd logic), in percent.
 ///
 /// Throughput is divided by the floor's, and the floor's CPU time is divided by the server's. For fixed-rate benchmarks, the floor latency of one uncontended put is divided by the measured p50.
-fn share(row: &Row, metric: &str, values: &[f64], floors: &Floors) -> Option<f64> {
+fn percent_of_floor(row: &Row, metric: &str, values: &[f64], floors: &Floors) -> Option<f64> {
     let floor = match row.kind {
         Kind::Watch { .. } => floors.events?,
-        _ => floors.of(row.clients, row.writes())?,
+        _ => floors.for_workload(row.clients, row.write_fraction())?,
     };
     let value = median(values)?;
     match metric {
         RATE if !row.is_paced() => Some(100.0 * value / floor.rate),
-        P50 if row.is_paced() && value > 0.0 => Some(100.0 * floors.of(1, 1.0)?.p50 / value),
+        P50 if row.is_paced() && value > 0.0 => Some(100.0 * floors.for_workload(1, 1.0)?.p50 / value),
         SERVER_CPU if value > 0.0 => Some(100.0 * floor.cpu / value),
         _ => None,
     }
 }
 
-fn errors(text: &mut String, pairs: &Pairs) {
+fn write_errors(text: &mut String, pairs: &Pairs) {
     for (pair, (a, b)) in pairs.iter().enumerate() {
-        for (side, figures) in [("first", a), ("second", b)] {
-            for (error, count) in &figures.errors {
+        for (server, stats) in [("first", a), ("second", b)] {
+            for (error, count) in &stats.errors {
                 // The error may contain a multi-line server log, which must fit in one table cell.
                 let error = error.trim_end().replace('\n', " · ").replace('|', "\\|");
-                let _ = writeln!(text, "| | **error** | pair {}, {side} server: {count} × {error} | | | |", pair + 1);
+                let _ = writeln!(text, "| | **error** | pair {}, {server} server: {count} × {error} | | | |", pair + 1);
             }
         }
     }
@@ -85,23 +85,23 @@ pub fn spread(values: &[f64]) -> String {
     let Some(median) = median(values) else {
         return "–".to_owned();
     };
-    let least = values.iter().copied().fold(f64::INFINITY, f64::min);
-    let greatest = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
-    format!("{} ({}–{})", rounded(median), rounded(least), rounded(greatest))
+    let min = values.iter().copied().fold(f64::INFINITY, f64::min);
+    let max = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
+    format!("{} ({}–{})", rounded(median), rounded(min), rounded(max))
 }
 
 /// Returns one sentence per server that reports the highest ratio of load generator CPU time to server CPU time.
 pub fn load_shares(shares: &[(String, String, f64)]) -> String {
     let mut text = String::new();
-    let mut sides: Vec<&String> = shares.iter().map(|(side, _, _)| side).collect();
-    sides.sort();
-    sides.dedup();
-    for side in sides {
-        let of_side = shares.iter().filter(|(name, _, _)| name == side);
-        if let Some((_, row, share)) = of_side.max_by(|one, two| one.2.total_cmp(&two.2)) {
+    let mut servers: Vec<&String> = shares.iter().map(|(server, _, _)| server).collect();
+    servers.sort();
+    servers.dedup();
+    for server in servers {
+        let server_shares = shares.iter().filter(|(name, _, _)| name == server);
+        if let Some((_, row, share)) = server_shares.max_by(|left, right| left.2.total_cmp(&right.2)) {
             let percent = share * 100.0;
             let _ =
-                writeln!(text, "\nThe load tool needs at most {percent:.0} % of the CPU time of {side} (row {row}).");
+                writeln!(text, "\nThe load tool needs at most {percent:.0} % of the CPU time of {server} (row {row}).");
         }
     }
     text
@@ -134,17 +134,17 @@ mod tests {
     use super::*;
     use crate::floors::Floor;
 
-    fn figures(rate: f64, cpu: f64) -> Figures {
-        Figures { metrics: vec![(RATE, rate), (SERVER_CPU, cpu)], ..Figures::default() }
+    fn run_stats(rate: f64, cpu: f64) -> RunStats {
+        RunStats { metrics: vec![(RATE, rate), (SERVER_CPU, cpu)], ..RunStats::default() }
     }
 
     #[test]
-    fn the_ratio_is_the_median_of_the_pairs_ratios() {
+    fn ratio_is_median_of_pairwise_ratios() {
         let row = Row { name: "range-s-64".to_owned(), kind: Kind::Range { serializable: true }, clients: 64 };
         let pairs = vec![
-            (figures(200.0, 10.0), figures(100.0, 40.0)),
-            (figures(900.0, 20.0), figures(300.0, 40.0)),
-            (figures(400.0, 5.0), figures(400.0, 40.0)),
+            (run_stats(200.0, 10.0), run_stats(100.0, 40.0)),
+            (run_stats(900.0, 20.0), run_stats(300.0, 40.0)),
+            (run_stats(400.0, 5.0), run_stats(400.0, 40.0)),
         ];
         let mut floors = Floors::default();
         floors.grpc.insert(64, Floor { rate: 1000.0, cpu: 5.0, ..Floor::default() });
@@ -156,38 +156,38 @@ mod tests {
     }
 
     #[test]
-    fn a_row_with_a_given_rate_has_the_time_of_one_bare_put_for_its_floor() {
-        let row = Row { name: "open-put".to_owned(), kind: Kind::Open { disturbance: None }, clients: 1 };
-        let figures = |p50| Figures { metrics: vec![(RATE, 5.0), (P50, p50)], ..Figures::default() };
+    fn fixed_rate_row_uses_single_put_latency_as_floor() {
+        let row = Row { name: "open-put".to_owned(), kind: Kind::OpenLoop { background: None }, clients: 1 };
+        let stats = |p50| RunStats { metrics: vec![(RATE, 5.0), (P50, p50)], ..RunStats::default() };
         let mut floors = Floors::default();
         floors.grpc.insert(1, Floor { rate: 10.0, p50: 0.25, ..Floor::default() });
         floors.commit.insert(1, Floor { rate: 10.0, p50: 0.75, ..Floor::default() });
-        let text = lines(&row, &vec![(figures(2.0), figures(10.0))], &floors);
+        let text = lines(&row, &vec![(stats(2.0), stats(10.0))], &floors);
         let shares: Vec<_> = text.lines().filter_map(|line| line.rsplit('|').nth(1)).map(str::trim).collect();
         assert_eq!(shares, ["", "50 % / 10 %"], "{text}");
     }
 
     #[test]
-    fn errors_stand_in_the_table() {
+    fn table_includes_errors() {
         let row = Row { name: "put-1".to_owned(), kind: Kind::Put { single: false }, clients: 1 };
-        let mut wrong = figures(1.0, 1.0);
-        wrong.errors.insert("event missing".to_owned(), 7);
-        let text = lines(&row, &vec![(figures(1.0, 1.0), wrong)], &Floors::default());
+        let mut with_error = run_stats(1.0, 1.0);
+        with_error.errors.insert("event missing".to_owned(), 7);
+        let text = lines(&row, &vec![(run_stats(1.0, 1.0), with_error)], &Floors::default());
         assert!(text.contains("| | **error** | pair 1, second server: 7 × event missing | | | |\n"), "{text}");
     }
 
     #[test]
-    fn a_run_that_came_to_nothing_leaves_its_error() {
+    fn failed_run_shows_escaped_error() {
         let row = Row { name: "put-1".to_owned(), kind: Kind::Put { single: false }, clients: 1 };
-        let nothing = Figures::of_error(&std::io::Error::other("server exited\nlog | line\n"));
-        let text = lines(&row, &vec![(nothing, figures(5.0, 1.0))], &Floors::default());
+        let failed = RunStats::from_error(&std::io::Error::other("server exited\nlog | line\n"));
+        let text = lines(&row, &vec![(failed, run_stats(5.0, 1.0))], &Floors::default());
         assert!(text.contains("| put-1 | rate /s | – | – | – |"), "{text}");
         assert!(text.contains("run failed: server exited · log \\| line | | | |\n"), "{text}");
     }
 
     #[test]
-    fn the_tools_share_is_told_by_its_worst_row() {
-        let share = |side: &str, row: &str, share| (side.to_owned(), row.to_owned(), share);
+    fn load_share_reports_worst_row() {
+        let share = |server: &str, row: &str, share| (server.to_owned(), row.to_owned(), share);
         let shares = [share("a", "put-1", 0.25), share("b", "put-1", 0.1), share("a", "put-64", 0.5)];
         let expected = "\nThe load tool needs at most 50 % of the CPU time of a (row put-64).\n\n\
                         The load tool needs at most 10 % of the CPU time of b (row put-1).\n";
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn medians_of_even_numbers_are_means() {
+    fn median_of_even_count_is_mean_of_middle_values() {
         assert_eq!(median(&[4.0, 1.0, 3.0, 2.0]), Some(2.5));
         assert_eq!(median(&[]), None);
     }

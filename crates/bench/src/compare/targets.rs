@@ -1,7 +1,7 @@
 //! oxetcd's performance targets, expressed as bounds on measured ratios. A ratio compares the first server either with the second one or with its own baseline from the same run.
 
 use super::measure::{
-    Figures, P50, P99, P99_TO_CALM, P99_TO_CALM_AFTER, PUT_P99_TO_CALM, RATE, RATE_TO_FEW, RESTART, RSS_ANON,
+    RunStats, P50, P99, P99_TO_BASELINE, P99_TO_BASELINE_AFTER, PUT_P99_TO_BASELINE, RATE, RATE_TO_REFERENCE, RESTART, RSS_ANON,
     RSS_ANON_RESTARTED, SERVER_CPU, STOLEN,
 };
 use super::table::{Results, median, ratios, rounded};
@@ -62,14 +62,14 @@ const AGAINST_SECOND: &[Target] = &[
 
 /// Targets for ratios of the first server to its own baseline.
 const AGAINST_ITSELF: &[Target] = &[
-    (&["open-put-*"], P99_TO_CALM, AtMost(1.2)),
-    (&["open-put-compact"], P99_TO_CALM_AFTER, AtMost(1.2)),
-    (&["watch-1-500", "watch-100-500"], PUT_P99_TO_CALM, AtMost(1.2)),
-    (&["put-16000", "range-s-16000", "range-l-16000"], RATE_TO_FEW, AtLeast(0.8)),
+    (&["open-put-*"], P99_TO_BASELINE, AtMost(1.2)),
+    (&["open-put-compact"], P99_TO_BASELINE_AFTER, AtMost(1.2)),
+    (&["watch-1-500", "watch-100-500"], PUT_P99_TO_BASELINE, AtMost(1.2)),
+    (&["put-16000", "range-s-16000", "range-l-16000"], RATE_TO_REFERENCE, AtLeast(0.8)),
 ];
 
 /// Targets for multi-member clusters, relative to a cluster of the same size that runs the second server.
-const OF_CLUSTERS: &[Target] = &[
+const CLUSTER_TARGETS: &[Target] = &[
     (&["put-1000"], RATE, AtLeast(2.5)),
     (&["put-1000"], SERVER_CPU, AtMost(0.4)),
     (&["put-1000"], RSS_ANON, AtMost(HALF)),
@@ -78,21 +78,21 @@ const OF_CLUSTERS: &[Target] = &[
 /// Returns a table of the targets and measured values for the benchmarks that ran, or an empty string if none has a target.
 pub fn table(results: &Results, members: usize) -> String {
     let (against_second, against_itself) =
-        if members > 1 { (OF_CLUSTERS, &[][..]) } else { (AGAINST_SECOND, AGAINST_ITSELF) };
+        if members > 1 { (CLUSTER_TARGETS, &[][..]) } else { (AGAINST_SECOND, AGAINST_ITSELF) };
     let mut lines = String::new();
     for target in against_second {
-        for (row, pairs) in results.iter().filter(|(row, _)| names(target, &row.name)) {
+        for (row, pairs) in results.iter().filter(|(row, _)| applies_to(target, &row.name)) {
             let values = pairs.iter().filter_map(|(a, b)| Some((a.get(target.1)?, b.get(target.1)?)));
             let runs: Vec<_> = pairs.iter().flat_map(|(a, b)| [a, b]).collect();
-            line(&mut lines, target, &row.name, "the second server's", median(&ratios(values)), &runs);
+            write_line(&mut lines, target, &row.name, "the second server's", median(&ratios(values)), &runs);
         }
     }
     for target in against_itself {
-        for (row, pairs) in results.iter().filter(|(row, _)| names(target, &row.name)) {
+        for (row, pairs) in results.iter().filter(|(row, _)| applies_to(target, &row.name)) {
             let values: Vec<f64> = pairs.iter().filter_map(|(a, _)| a.get(target.1)).collect();
             // Ignore the second server's runs, so that its errors do not count against the first.
             let runs: Vec<_> = pairs.iter().map(|(a, _)| a).collect();
-            line(&mut lines, target, &row.name, "", median(&values), &runs);
+            write_line(&mut lines, target, &row.name, "", median(&values), &runs);
         }
     }
     if lines.is_empty() {
@@ -101,7 +101,7 @@ pub fn table(results: &Results, members: usize) -> String {
     format!("\n| row | metric of the first server | divided by | target | measured | |\n|---|---|---|---|---|---|\n{lines}")
 }
 
-fn names((rows, ..): &Target, name: &str) -> bool {
+fn applies_to((rows, ..): &Target, name: &str) -> bool {
     rows.iter().any(|row| match row.strip_suffix('*') {
         Some(start) => name.starts_with(start),
         None => name == *row,
@@ -109,8 +109,8 @@ fn names((rows, ..): &Target, name: &str) -> bool {
 }
 
 /// Appends the table line for one target. If any run had errors, the target counts as neither met nor missed.
-fn line(text: &mut String, (_, metric, bound): &Target, row: &str, by: &str, measured: Option<f64>, runs: &[&Figures]) {
-    let verdict = match measured {
+fn write_line(text: &mut String, (_, metric, bound): &Target, row: &str, denominator: &str, measured: Option<f64>, runs: &[&RunStats]) {
+    let status = match measured {
         _ if runs.iter().any(|run| !run.errors.is_empty()) => "**errors**",
         None => "**not measured**",
         Some(ratio) if bound.holds(ratio) => "met",
@@ -118,11 +118,11 @@ fn line(text: &mut String, (_, metric, bound): &Target, row: &str, by: &str, mea
     };
     let measured = measured.map_or_else(|| "–".to_owned(), rounded);
     // Writing to a String cannot fail.
-    let _ = writeln!(text, "| {row} | {metric} | {by} | {} | {measured} | {verdict}{} |", bound.text(), doubt(runs));
+    let _ = writeln!(text, "| {row} | {metric} | {denominator} | {} | {measured} | {status}{} |", bound.text(), steal_warning(runs));
 }
 
 /// Returns a warning if CPU steal time was high. It applies to met and missed targets alike, because stalls can skew a ratio in either direction.
-fn doubt(runs: &[&Figures]) -> String {
+fn steal_warning(runs: &[&RunStats]) -> String {
     let stolen: Vec<f64> = runs.iter().filter_map(|run| run.get(STOLEN)).collect();
     match median(&stolen) {
         Some(stolen) if stolen > STOLEN_MAX => format!(", **on a busy host**: {} % of a core stolen", rounded(stolen)),
@@ -138,46 +138,46 @@ mod tests {
 
     /// Builds the results of a benchmark whose runs measured a single metric.
     fn result(name: &str, metric: &'static str, values: &[(f64, f64)]) -> (Row, Pairs) {
-        let figures = |value| Figures { metrics: vec![(metric, value)], ..Figures::default() };
+        let stats = |value| RunStats { metrics: vec![(metric, value)], ..RunStats::default() };
         let row = Row::parse(name, &SIZES).expect("row name should be valid");
-        (row, values.iter().map(|(a, b)| (figures(*a), figures(*b))).collect())
+        (row, values.iter().map(|(a, b)| (stats(*a), stats(*b))).collect())
     }
 
-    fn verdicts(results: &Results) -> Vec<String> {
+    fn target_lines(results: &Results) -> Vec<String> {
         table(results, 1).lines().skip(3).map(str::to_owned).collect()
     }
 
     #[test]
-    fn a_target_is_met_or_missed_by_the_median_of_the_pairs_ratios() {
+    fn target_uses_median_of_pairwise_ratios() {
         let met = vec![result("put-1000", RATE, &[(9.0, 1.0), (3.0, 1.0), (2.0, 1.0)])];
-        assert_eq!(verdicts(&met)[0], "| put-1000 | rate /s | the second server's | ≥ 3.00 | 3.00 | met |");
+        assert_eq!(target_lines(&met)[0], "| put-1000 | rate /s | the second server's | ≥ 3.00 | 3.00 | met |");
         let missed = vec![result("range-l-64", SERVER_CPU, &[(7.0, 10.0)])];
         let expected = "| range-l-64 | server CPU µs/op | the second server's | ≤ 0.600 | 0.700 | **missed** |";
-        assert!(verdicts(&missed).contains(&expected.to_owned()), "{:?}", verdicts(&missed));
+        assert!(target_lines(&missed).contains(&expected.to_owned()), "{:?}", target_lines(&missed));
     }
 
     #[test]
-    fn clusters_have_targets_of_their_own() {
+    fn clusters_use_separate_targets() {
         let results = vec![result("put-1000", RATE, &[(2.7, 1.0)])];
         assert!(table(&results, 1).contains("| ≥ 3.00 | 2.70 | **missed** |"));
         assert!(table(&results, 3).contains("| ≥ 2.50 | 2.70 | met |"));
     }
 
     #[test]
-    fn a_row_with_errors_meets_nothing() {
+    fn row_with_errors_does_not_meet_target() {
         let mut results = vec![result("lease-64", RATE, &[(9.0, 1.0)])];
         results[0].1[0].0.errors.insert("refused".to_owned(), 1);
-        assert_eq!(verdicts(&results), ["| lease-64 | rate /s | the second server's | ≥ 2.00 | 9.00 | **errors** |"]);
+        assert_eq!(target_lines(&results), ["| lease-64 | rate /s | the second server's | ≥ 2.00 | 9.00 | **errors** |"]);
     }
 
     #[test]
-    fn the_first_server_is_held_against_itself_whatever_the_second_fails_at() {
+    fn baseline_targets_ignore_second_server_errors() {
         let mut results = vec![
-            result("open-put-defrag", P99_TO_CALM, &[(1.1, 9.0), (1.0, 3.0), (1.3, 7.0)]),
-            result("range-s-16000", RATE_TO_FEW, &[(0.7, 1.0)]),
+            result("open-put-defrag", P99_TO_BASELINE, &[(1.1, 9.0), (1.0, 3.0), (1.3, 7.0)]),
+            result("range-s-16000", RATE_TO_REFERENCE, &[(0.7, 1.0)]),
         ];
         results[0].1[0].1.errors.insert("refused".to_owned(), 1);
-        let found = verdicts(&results);
+        let found = target_lines(&results);
         for line in [
             "| open-put-defrag | p99 ÷ undisturbed |  | ≤ 1.20 | 1.10 | met |",
             "| range-s-16000 | rate ÷ that of 1000 clients |  | ≥ 0.800 | 0.700 | **missed** |",
@@ -186,32 +186,32 @@ mod tests {
         }
         results[0].1[0].0.errors.insert("refused".to_owned(), 1);
         let line = "| open-put-defrag | p99 ÷ undisturbed |  | ≤ 1.20 | 1.10 | **errors** |";
-        assert!(verdicts(&results).contains(&line.to_owned()), "{:?}", verdicts(&results));
+        assert!(target_lines(&results).contains(&line.to_owned()), "{:?}", target_lines(&results));
     }
 
     #[test]
-    fn a_busy_host_is_named_whether_the_target_is_met_or_missed() {
+    fn high_steal_time_is_reported_for_met_and_missed_targets() {
         for (ratio, stolen, expected) in [
             (0.4, [0.0, 8.0, 9.0], "| met, **on a busy host**: 8.00 % of a core stolen |"),
             (5.0, [0.0, 8.0, 9.0], "| **missed**, **on a busy host**: 8.00 % of a core stolen |"),
             (1.1, [0.0, 0.5, 9.0], "| met |"),
         ] {
-            let (row, mut pairs) = result("watch-1-500", PUT_P99_TO_CALM, &[(ratio, 1.0); 3]);
+            let (row, mut pairs) = result("watch-1-500", PUT_P99_TO_BASELINE, &[(ratio, 1.0); 3]);
             for ((a, b), stolen) in pairs.iter_mut().zip(stolen) {
                 a.metrics.push((STOLEN, stolen));
                 // The second server's steal time must be ignored, because this ratio involves only the first server.
                 b.metrics.push((STOLEN, 50.0));
             }
-            let found = verdicts(&vec![(row, pairs)]);
-            assert!(found.iter().any(|line| line.contains(PUT_P99_TO_CALM) && line.ends_with(expected)), "{found:?}");
+            let found = target_lines(&vec![(row, pairs)]);
+            assert!(found.iter().any(|line| line.contains(PUT_P99_TO_BASELINE) && line.ends_with(expected)), "{found:?}");
         }
     }
 
     #[test]
     fn every_row_has_a_target() {
         let targets = || AGAINST_SECOND.iter().chain(AGAINST_ITSELF);
-        let without: Vec<_> = ALL.into_iter().filter(|name| !targets().any(|target| names(target, name))).collect();
-        assert_eq!(without, [""; 0]);
+        let untargeted: Vec<_> = ALL.into_iter().filter(|name| !targets().any(|target| applies_to(target, name))).collect();
+        assert_eq!(untargeted, [""; 0]);
         let unknown = targets().flat_map(|target| target.0).filter(|row| !row.ends_with('*') && !ALL.contains(row));
         assert_eq!(unknown.count(), 0);
     }

@@ -54,8 +54,8 @@ fn run(file: &File, writers: usize, duration: Duration) -> io::Result<Floor> {
 /// Fills the file with zeros, like a recycled or pre-zeroed WAL segment, so that `fdatasync` has no unwritten extents to convert.
 fn zero(file: &File) -> io::Result<()> {
     let zeros = vec![0; 1 << 20];
-    for place in 0..SEGMENT / zeros.len() as u64 {
-        file.write_all_at(&zeros, place * zeros.len() as u64)?;
+    for index in 0..SEGMENT / zeros.len() as u64 {
+        file.write_all_at(&zeros, index * zeros.len() as u64)?;
     }
     file.sync_all()
 }

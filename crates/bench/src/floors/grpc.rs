@@ -1,6 +1,6 @@
 //! A minimal single-threaded gRPC server built on hyper and tonic. Put only decodes the request and encodes a response. Watch encodes and streams events as fast as the client reads them.
 
-use super::{answer, event};
+use super::{put_response, event};
 use api::pb::etcdserverpb::{PutRequest, PutResponse, WatchRequest, WatchResponse};
 use hyper::body::Incoming;
 use hyper::rt::Executor;
@@ -21,9 +21,9 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// A hyper executor that runs a connection's streams on the current thread.
 #[derive(Clone, Copy, Debug)]
-struct Local;
+struct LocalExecutor;
 
-impl<F: Future + 'static> Executor<F> for Local {
+impl<F: Future + 'static> Executor<F> for LocalExecutor {
     fn execute(&self, future: F) {
         tokio::task::spawn_local(async move {
             future.await;
@@ -45,7 +45,7 @@ impl tower_service::Service<Request<PutRequest>> for Put {
     }
 
     fn call(&mut self, _request: Request<PutRequest>) -> Self::Future {
-        ready(Ok(Response::new(answer())))
+        ready(Ok(Response::new(put_response())))
     }
 }
 
@@ -84,7 +84,7 @@ pub async fn serve(listener: TcpListener) -> io::Result<()> {
     loop {
         let (socket, _) = listener.accept().await?;
         socket.set_nodelay(true)?;
-        let mut builder = http2::Builder::new(Local);
+        let mut builder = http2::Builder::new(LocalExecutor);
         builder
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)

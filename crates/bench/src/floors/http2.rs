@@ -1,6 +1,6 @@
 //! A minimal `h2` server that responds to every request with the same bytes.
 
-use super::answer;
+use super::put_response;
 use crate::wire::frame;
 use bytes::Bytes;
 use h2::server::SendResponse;
@@ -14,7 +14,7 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// Serves HTTP/2 connections until the process exits.
 pub async fn serve(listener: TcpListener) -> io::Result<()> {
-    let fixed = frame(&answer());
+    let fixed = frame(&put_response());
     loop {
         let (socket, _) = listener.accept().await?;
         socket.set_nodelay(true)?;

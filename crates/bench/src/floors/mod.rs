@@ -12,8 +12,8 @@ pub mod grpc;
 pub mod http2;
 
 use crate::affinity;
-use crate::compare::measure::Measure;
-use crate::compare::server::end;
+use crate::compare::measure::RowRunner;
+use crate::compare::server::terminate;
 use crate::conn::Conn;
 use crate::keys::Random;
 use crate::procs::{self, Usage};
@@ -37,8 +37,8 @@ use std::time::{Duration, Instant};
 use tokio::task::{JoinSet, LocalSet};
 
 /// Key size in bytes of the puts sent to the minimal servers. Key and value sizes match the defaults of `compare`.
-const KEY: usize = 32;
-const VALUE: usize = 256;
+const KEY_SIZE: usize = 32;
+const VALUE_SIZE: usize = 256;
 const CONNS_MAX: usize = 100;
 
 /// The measured performance of one layer, such as gRPC or group commit, without etcd logic.
@@ -70,7 +70,7 @@ impl Floors {
     /// Estimates the best possible performance of a workload in which the fraction `writes` of requests waits for the disk.
     ///
     /// The CPU times and median latencies of gRPC and group commit add up. With several clients the two overlap, so the slower one limits throughput. A single client waits for both in sequence.
-    pub fn of(&self, clients: usize, writes: f64) -> Option<Floor> {
+    pub fn for_workload(&self, clients: usize, writes: f64) -> Option<Floor> {
         let grpc = self.grpc.get(&clients).copied()?;
         let Some(commit) = self.commit.get(&clients).filter(|_| writes > 0.0) else { return Some(grpc) };
         let (call, sync) = (1.0 / grpc.rate, writes / commit.rate);
@@ -116,7 +116,7 @@ impl Floors {
 }
 
 /// Maximum time to wait for the first event from the minimal gRPC server.
-const PATIENCE: Duration = Duration::from_secs(10);
+const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of event streams, each on its own connection, as in the watch benchmarks.
 const STREAMS: usize = 10;
 
@@ -134,12 +134,12 @@ pub fn measure(
     let mut floors = Floors::default();
     let run = duration / RUNS;
     for clients in clients {
-        floors.http2.insert(*clients, best(|| bare_server("http2", *clients, core, run))?);
-        floors.grpc.insert(*clients, best(|| bare_server("grpc", *clients, core, run))?);
-        floors.commit.insert(*clients, best(|| affinity::started_on(core, || commit::measure(dir, *clients, run)))?);
+        floors.http2.insert(*clients, best(|| measure_requests("http2", *clients, core, run))?);
+        floors.grpc.insert(*clients, best(|| measure_requests("grpc", *clients, core, run))?);
+        floors.commit.insert(*clients, best(|| affinity::with_affinity(core, || commit::measure(dir, *clients, run)))?);
     }
     if events {
-        floors.events = Some(best(|| bare_events(core, run))?);
+        floors.events = Some(best(|| measure_events(core, run))?);
     }
     Ok(floors)
 }
@@ -171,130 +171,130 @@ pub fn serve(kind: &str) -> io::Result<()> {
 }
 
 /// A `floor-server` child process, which is terminated on drop.
-struct Bare(Child);
+struct FloorServer(Child);
 
-impl Bare {
-    fn start(kind: &str, core: Option<usize>) -> io::Result<(Bare, Target)> {
+impl FloorServer {
+    fn start(kind: &str, core: Option<usize>) -> io::Result<(FloorServer, Target)> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["floor-server", kind]).stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut bare = Bare(affinity::started_on(core, || command.spawn())?);
+        let mut server = FloorServer(affinity::with_affinity(core, || command.spawn())?);
         let mut address = String::new();
-        let output = bare.0.stdout.take().ok_or_else(|| io::Error::other("stdout of the floor-server process is not piped"))?;
+        let output = server.0.stdout.take().ok_or_else(|| io::Error::other("stdout of the floor-server process is not piped"))?;
         BufReader::new(output).read_line(&mut address)?;
-        Ok((bare, Target::new(address.trim())))
+        Ok((server, Target::new(address.trim())))
     }
 }
 
-impl Drop for Bare {
+impl Drop for FloorServer {
     fn drop(&mut self) {
-        end(&mut self.0);
+        terminate(&mut self.0);
     }
 }
 
-fn bare_server(kind: &str, clients: usize, core: Option<usize>, duration: Duration) -> io::Result<Floor> {
-    let (bare, target) = Bare::start(kind, core)?;
-    let plan = Plan { servers: vec![bare.0.id()], ..Measure::plan(&target, clients.min(CONNS_MAX), clients) };
-    let put = Arc::new(BarePut::new());
+fn measure_requests(kind: &str, clients: usize, core: Option<usize>, duration: Duration) -> io::Result<Floor> {
+    let (server, target) = FloorServer::start(kind, core)?;
+    let plan = Plan { servers: vec![server.0.id()], ..RowRunner::plan(&target, clients.min(CONNS_MAX), clients) };
+    let put = Arc::new(FixedPut::new());
     runner::run(&Plan { duration: Some(duration / 4), ..plan.clone() }, &put)?;
     let outcome = runner::run(&Plan { duration: Some(duration), ..plan }, &put)?;
     if outcome.failed() > 0 {
-        return Err(io::Error::other(format!("{:?}", outcome.lanes[0].errors())));
+        return Err(io::Error::other(format!("{:?}", outcome.series[0].errors())));
     }
     let servers = outcome.servers.ok_or_else(|| io::Error::other("the floor-server process exited during the run"))?;
-    let distribution = outcome.lanes[0].distribution();
+    let distribution = outcome.series[0].distribution();
     Ok(Floor {
         p50: distribution.percentile(50.0) * 1e3,
         p99: distribution.percentile(99.0) * 1e3,
-        ..floor(outcome.done(), outcome.elapsed, &servers, outcome.own_cpu)
+        ..floor(outcome.succeeded(), outcome.elapsed, &servers, outcome.own_cpu)
     })
 }
 
-fn floor(done: u64, elapsed: Duration, [before, after]: &[Usage; 2], own: Duration) -> Floor {
-    let per_one = |cpu: Duration| cpu.as_secs_f64() * 1e6 / done.max(1) as f64;
-    let (rate, cpu) = (done as f64 / elapsed.as_secs_f64(), per_one(after.cpu.saturating_sub(before.cpu)));
-    Floor { rate, cpu, load_cpu: per_one(own), ..Floor::default() }
+fn floor(done: u64, elapsed: Duration, [before, after]: &[Usage; 2], own_cpu: Duration) -> Floor {
+    let per_op = |cpu: Duration| cpu.as_secs_f64() * 1e6 / done.max(1) as f64;
+    let (rate, cpu) = (done as f64 / elapsed.as_secs_f64(), per_op(after.cpu.saturating_sub(before.cpu)));
+    Floor { rate, cpu, load_cpu: per_op(own_cpu), ..Floor::default() }
 }
 
 /// Measures the event throughput of the minimal gRPC server. Latency is not measured.
-fn bare_events(core: Option<usize>, duration: Duration) -> io::Result<Floor> {
-    let (bare, target) = Bare::start("grpc", core)?;
+fn measure_events(core: Option<usize>, duration: Duration) -> io::Result<Floor> {
+    let (server, target) = FloorServer::start("grpc", core)?;
     let count = async {
-        let taken = Rc::new(Cell::new(0));
+        let received = Rc::new(Cell::new(0));
         let mut streams = JoinSet::new();
         for mut conn in Conn::open_all(&target, STREAMS).await? {
             let mut call = conn.stream(Rpc::Watch).await?;
             call.sender.send(watch::create(&Bytes::from_static(b"k"), 0, 0, false))?;
             call.sender.finish()?;
-            let taken = taken.clone();
+            let received = received.clone();
             streams.spawn_local(async move {
                 // This loop runs until the task is aborted at the end of the run.
-                while let Ok(Some(answer)) = call.receiver.next().await {
-                    skim::watch(&answer, |_, _| taken.set(taken.get() + 1));
+                while let Ok(Some(response)) = call.receiver.next().await {
+                    skim::watch(&response, |_, _| received.set(received.get() + 1));
                 }
             });
         }
         tokio::time::sleep(duration / 4).await;
-        let (begun, start, own) = (taken.get(), Instant::now(), procs::own_cpu());
-        let before = Usage::of(bare.0.id());
+        let (initial, start, own_cpu) = (received.get(), Instant::now(), procs::own_cpu());
+        let before = Usage::of(server.0.id());
         tokio::time::sleep(duration).await;
         // Wait for at least one event, because on a busy machine the server may not have been scheduled during a short run.
-        while taken.get() == begun && start.elapsed() < PATIENCE {
+        while received.get() == initial && start.elapsed() < FIRST_EVENT_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        let (done, elapsed, own) = (taken.get() - begun, start.elapsed(), procs::own_cpu().saturating_sub(own));
-        Ok::<_, Failure>((done, elapsed, before, own))
+        let (done, elapsed, own_cpu) = (received.get() - initial, start.elapsed(), procs::own_cpu().saturating_sub(own_cpu));
+        Ok::<_, Failure>((done, elapsed, before, own_cpu))
     };
     let outcome = runner::runtime()?.block_on(LocalSet::new().run_until(count));
-    let (done, elapsed, before, own) = outcome.map_err(runner::refused)?;
+    let (done, elapsed, before, own_cpu) = outcome.map_err(runner::into_io_error)?;
     match done {
         0 => Err(io::Error::other("the floor-server process sent no events")),
-        _ => Ok(floor(done, elapsed, &[before?, Usage::of(bare.0.id())?], own)),
+        _ => Ok(floor(done, elapsed, &[before?, Usage::of(server.0.id())?], own_cpu)),
     }
 }
 
 /// The put workload for the minimal servers. It does not expect the revision to increase, because they return a fixed one.
-struct BarePut {
+struct FixedPut {
     framed: Bytes,
 }
 
-impl BarePut {
-    fn new() -> BarePut {
+impl FixedPut {
+    fn new() -> FixedPut {
         let mut random = Random::new(1);
-        let (key, value) = (random.bytes(KEY), random.bytes(VALUE));
-        BarePut { framed: frame(&pb::PutRequest { key, value, ..Default::default() }) }
+        let (key, value) = (random.bytes(KEY_SIZE), random.bytes(VALUE_SIZE));
+        FixedPut { framed: frame(&pb::PutRequest { key, value, ..Default::default() }) }
     }
 }
 
 /// Returns the fixed Put response that the minimal servers send.
-fn answer() -> pb::PutResponse {
+fn put_response() -> pb::PutResponse {
     let header = pb::ResponseHeader { cluster_id: u64::MAX, member_id: u64::MAX, revision: 1 << 20, raft_term: 2 };
     pb::PutResponse { header: Some(header), prev_kv: None }
 }
 
 /// Returns the fixed watch response that the minimal gRPC server streams.
 fn event() -> pb::WatchResponse {
-    let pair = KeyValue {
-        key: Bytes::from_static(&[b'k'; KEY]),
-        value: Bytes::from_static(&[b'v'; VALUE]),
+    let kv = KeyValue {
+        key: Bytes::from_static(&[b'k'; KEY_SIZE]),
+        value: Bytes::from_static(&[b'v'; VALUE_SIZE]),
         create_revision: 1 << 20,
         mod_revision: 1 << 20,
         version: 1,
         lease: 0,
     };
-    let event = Event { kv: Some(pair), ..Event::default() };
-    pb::WatchResponse { header: answer().header, watch_id: 1, events: vec![event], ..pb::WatchResponse::default() }
+    let event = Event { kv: Some(kv), ..Event::default() };
+    pb::WatchResponse { header: put_response().header, watch_id: 1, events: vec![event], ..pb::WatchResponse::default() }
 }
 
-impl Workload for BarePut {
+impl Workload for FixedPut {
     type Worker = ();
 
     async fn prepare(&self, _id: usize, _conn: &mut Conn) -> Result<(), Failure> {
         Ok(())
     }
 
-    async fn once(&self, _worker: &mut (), conn: &mut Conn, _sequence: u64) -> (usize, Result<(), Failure>) {
-        let answer = conn.unary(Rpc::Put, self.framed.clone()).await;
-        (0, answer.and_then(|answer| skim::revision(&answer).map(|_| ()).ok_or_else(malformed)))
+    async fn send_one(&self, _worker: &mut (), conn: &mut Conn, _sequence: u64) -> (usize, Result<(), Failure>) {
+        let response = conn.unary(Rpc::Put, self.framed.clone()).await;
+        (0, response.and_then(|response| skim::revision(&response).map(|_| ()).ok_or_else(malformed)))
     }
 }
 
@@ -303,12 +303,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_costs_a_call_and_a_commit_which_overlap_only_among_several_clients() {
+    fn rpc_and_commit_costs_overlap_only_with_multiple_clients() {
         let floor = |rate, cpu| Floor { rate, cpu, ..Floor::default() };
         let both = |floor| BTreeMap::from([(1, floor), (64, floor)]);
         let floors = Floors { grpc: both(floor(8.0, 50.0)), commit: both(floor(4.0, 40.0)), ..Floors::default() };
-        assert_eq!(floors.of(1, 0.0), Some(floor(8.0, 50.0)));
-        assert_eq!(floors.of(1, 0.5), Some(floor(4.0, 70.0)));
-        assert_eq!(floors.of(64, 1.0), Some(floor(4.0, 90.0)));
+        assert_eq!(floors.for_workload(1, 0.0), Some(floor(8.0, 50.0)));
+        assert_eq!(floors.for_workload(1, 0.5), Some(floor(4.0, 70.0)));
+        assert_eq!(floors.for_workload(64, 1.0), Some(floor(4.0, 90.0)));
     }
 }

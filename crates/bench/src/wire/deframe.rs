@@ -29,7 +29,7 @@ pub struct Deframer {
     /// The bytes received so far of a message or field that spans several frames.
     partial: BytesMut,
     /// Bytes of the current message that have not been returned yet.
-    left: usize,
+    remaining: usize,
 }
 
 impl Deframer {
@@ -40,8 +40,8 @@ impl Deframer {
     }
 
     /// Returns whether a message is incomplete, so that a response ending here would be truncated.
-    pub fn is_in_a_message(&self) -> bool {
-        self.left > 0 || !self.partial.is_empty()
+    pub fn has_partial_message(&self) -> bool {
+        self.remaining > 0 || !self.partial.is_empty()
     }
 
     /// Returns the next complete message, or `None` if more data is needed.
@@ -49,17 +49,17 @@ impl Deframer {
     /// # Errors
     /// Fails if the message is compressed. This tool never requests compression.
     pub fn message(&mut self) -> Result<Option<Bytes>, Failure> {
-        if !self.enter()? {
+        if !self.begin_message()? {
             return Ok(None);
         }
-        if self.partial.is_empty() && self.left <= self.chunk.len() {
-            return Ok(Some(self.chunk.split_to(std::mem::take(&mut self.left))));
+        if self.partial.is_empty() && self.remaining <= self.chunk.len() {
+            return Ok(Some(self.chunk.split_to(std::mem::take(&mut self.remaining))));
         }
-        self.gather(self.left);
-        if self.partial.len() < self.left {
+        self.gather(self.remaining);
+        if self.partial.len() < self.remaining {
             return Ok(None);
         }
-        self.left = 0;
+        self.remaining = 0;
         Ok(Some(self.partial.split().freeze()))
     }
 
@@ -68,20 +68,20 @@ impl Deframer {
     /// # Errors
     /// Fails if the message is compressed, like [`Deframer::message`].
     pub fn part(&mut self) -> Result<Option<Part>, Failure> {
-        if !self.enter()? {
+        if !self.begin_message()? {
             return Ok(None);
         }
-        Ok(self.whole_fields().or_else(|| self.cut_field()).map(|fields| {
-            self.left -= fields.len();
-            Part { fields, is_last: self.left == 0 }
+        Ok(self.take_complete_fields().or_else(|| self.take_split_field()).map(|fields| {
+            self.remaining -= fields.len();
+            Part { fields, is_last: self.remaining == 0 }
         }))
     }
 
     /// Reads the next message's prefix unless a message is in progress. Returns `false` if more data is needed.
-    fn enter(&mut self) -> Result<bool, Failure> {
-        if self.left == 0 {
+    fn begin_message(&mut self) -> Result<bool, Failure> {
+        if self.remaining == 0 {
             let Some(len) = self.prefix()? else { return Ok(false) };
-            self.left = len;
+            self.remaining = len;
         }
         Ok(true)
     }
@@ -99,18 +99,18 @@ impl Deframer {
     }
 
     /// Takes the current message's complete fields from the chunk. Returns `None` if there are none or a partial field is pending.
-    fn whole_fields(&mut self) -> Option<Bytes> {
+    fn take_complete_fields(&mut self) -> Option<Bytes> {
         if !self.partial.is_empty() {
             return None;
         }
-        let len = if self.left <= self.chunk.len() { self.left } else { skim::whole_fields(&self.chunk) };
-        (len > 0 || self.left == 0).then(|| self.chunk.split_to(len))
+        let len = if self.remaining <= self.chunk.len() { self.remaining } else { skim::complete_fields_len(&self.chunk) };
+        (len > 0 || self.remaining == 0).then(|| self.chunk.split_to(len))
     }
 
     /// Buffers a field that spans chunks and returns it once complete. A malformed field extends to the end of its message.
-    fn cut_field(&mut self) -> Option<Bytes> {
+    fn take_split_field(&mut self) -> Option<Bytes> {
         loop {
-            let wanted = skim::field_len(&self.partial).unwrap_or(self.partial.len() + 1).min(self.left);
+            let wanted = skim::field_len(&self.partial).unwrap_or(self.partial.len() + 1).min(self.remaining);
             if self.partial.len() == wanted {
                 return Some(self.partial.split().freeze());
             }
@@ -134,7 +134,7 @@ fn message_len(bytes: &[u8]) -> Result<Option<usize>, Failure> {
         return Ok(None);
     };
     if flag != 0 {
-        return Err(Failure::Wrong(format!("compressed message (flag {flag})")));
+        return Err(Failure::InvalidResponse(format!("compressed message (flag {flag})")));
     }
     Ok(Some(u32::from_be_bytes([a, b, c, d]) as usize))
 }
@@ -150,7 +150,7 @@ mod tests {
         for chunk in chunks {
             deframer.feed(Bytes::copy_from_slice(chunk));
             while let Some(part) = deframer.part().unwrap() {
-                assert!(part.is_last || skim::whole_fields(&part.fields) == part.fields.len());
+                assert!(part.is_last || skim::complete_fields_len(&part.fields) == part.fields.len());
                 message.extend_from_slice(&part.fields);
                 if part.is_last {
                     messages.push(std::mem::take(&mut message));
@@ -158,11 +158,11 @@ mod tests {
             }
             assert!(deframer.chunk.is_empty());
         }
-        (messages, deframer.is_in_a_message())
+        (messages, deframer.has_partial_message())
     }
 
     #[test]
-    fn parts_are_whole_fields_and_make_the_messages_wherever_frames_cut_them() {
+    fn parts_reassemble_messages_for_any_chunk_size() {
         let put = api::pb::etcdserverpb::PutRequest {
             key: "k".into(),
             value: vec![7; 200].into(),
@@ -170,8 +170,8 @@ mod tests {
             prev_kv: true,
             ..Default::default()
         };
-        let (of_no_kind, longer_than_its_message) = (vec![0x08, 1, 0x0f, 1, 2], vec![0x0a, 100, 1]);
-        let messages = [put.encode_to_vec(), vec![], of_no_kind, longer_than_its_message, put.encode_to_vec()];
+        let (invalid_wire_type, overlong_field) = (vec![0x08, 1, 0x0f, 1, 2], vec![0x0a, 100, 1]);
+        let messages = [put.encode_to_vec(), vec![], invalid_wire_type, overlong_field, put.encode_to_vec()];
         let framed = |message: &Vec<u8>| [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
         let body: Vec<u8> = messages.iter().flat_map(framed).collect();
         for len in 1..=body.len() {
@@ -183,14 +183,14 @@ mod tests {
     }
 
     #[test]
-    fn a_length_is_known_with_the_whole_prefix() {
+    fn message_len_requires_complete_prefix() {
         let framed = crate::wire::frame(&api::pb::etcdserverpb::RangeRequest { key: "k".into(), ..Default::default() });
         assert_eq!(message_len(&framed), Ok(Some(3)));
         assert_eq!(message_len(&framed[..4]), Ok(None));
     }
 
     #[test]
-    fn a_length_is_not_believed_before_its_bytes_come() {
+    fn huge_declared_length_is_not_preallocated() {
         let mut deframer = Deframer::default();
         deframer.feed(Bytes::from_static(&[0, 0xff, 0xff, 0xff, 0xff, 1]));
         assert_eq!(deframer.message(), Ok(None));
@@ -198,13 +198,13 @@ mod tests {
     }
 
     #[test]
-    fn a_message_longer_than_its_first_room_arrives_whole() {
+    fn message_larger_than_reservation_arrives_intact() {
         let put = api::pb::etcdserverpb::PutRequest { value: vec![7; 3 * RESERVED_MAX].into(), ..Default::default() };
         let (mut deframer, mut messages) = (Deframer::default(), Vec::new());
         for chunk in crate::wire::frame(&put).chunks(16 << 10) {
             deframer.feed(Bytes::copy_from_slice(chunk));
             messages.extend(deframer.message().unwrap());
         }
-        assert!(messages == [put.encode_to_vec()] && !deframer.is_in_a_message());
+        assert!(messages == [put.encode_to_vec()] && !deframer.has_partial_message());
     }
 }

@@ -29,9 +29,9 @@ const CONNECTION_WINDOW: u32 = 1 << 30;
 /// Maximum accepted HTTP/2 frame size, in bytes.
 const FRAME_MAX: u32 = 1 << 20;
 /// Bytes that a connection reads before it yields to its calls. This is well below the size of an L2 cache.
-const TURN: usize = 128 << 10;
+const READ_BUDGET: usize = 128 << 10;
 /// Maximum number of streams to open before the server has announced its limit.
-const STREAMS_AT_FIRST: usize = 1 << 20;
+const INITIAL_MAX_STREAMS: usize = 1 << 20;
 /// Connection timeout used if `--dial-timeout` is not set.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -43,27 +43,27 @@ pub enum Failure {
     /// The connection or the HTTP/2 stream failed.
     Transport(String),
     /// No endpoint became reachable within the reconnect timeout.
-    Lost(String),
+    Unreachable(String),
     /// The response is malformed or failed validation.
-    Wrong(String),
+    InvalidResponse(String),
 }
 
 impl Failure {
     /// Returns whether the client has given up on reaching any endpoint.
-    pub fn is_lost(&self) -> bool {
-        matches!(self, Failure::Lost(_))
+    pub fn is_unreachable(&self) -> bool {
+        matches!(self, Failure::Unreachable(_))
     }
 
     /// Returns whether a watch that fails with this error should be resumed, following clientv3.
     pub fn is_outage(&self) -> bool {
         const INTERNAL: u32 = 13;
         const UNAVAILABLE: u32 = 14;
-        let lost = matches!(self, Failure::Transport(_) | Failure::Lost(_));
+        let lost = matches!(self, Failure::Transport(_) | Failure::Unreachable(_));
         lost || matches!(self, Failure::Status { code: INTERNAL | UNAVAILABLE, .. })
     }
 
     /// Returns whether this is a gRPC error whose message equals `text`.
-    pub fn says(&self, text: &str) -> bool {
+    pub fn has_message(&self, text: &str) -> bool {
         matches!(self, Failure::Status { message, .. } if message == text)
     }
 }
@@ -75,8 +75,8 @@ impl fmt::Display for Failure {
             Failure::Status { message, .. } if message.starts_with("etcdserver: ") => f.write_str(message),
             Failure::Status { code, message } => write!(f, "rpc error: code = {} desc = {message}", code_name(*code)),
             Failure::Transport(text) => write!(f, "rpc error: code = Unavailable desc = {text}"),
-            Failure::Lost(text) => f.write_str(text),
-            Failure::Wrong(text) => write!(f, "invalid response: {text}"),
+            Failure::Unreachable(text) => f.write_str(text),
+            Failure::InvalidResponse(text) => write!(f, "invalid response: {text}"),
         }
     }
 }
@@ -182,20 +182,20 @@ pub struct Target {
     /// `host:port` of each endpoint.
     pub addresses: Vec<String>,
     /// The credentials used to get a new auth token when the old one expires.
-    pub login: Option<Login>,
+    pub login: Option<Credentials>,
     /// The auth token to send with each request.
     pub token: Option<String>,
     /// Timeout for connecting to an endpoint.
     pub dial_timeout: Duration,
     /// The TLS configuration, or `None` for plaintext.
-    pub secure: Option<Arc<tls::Client>>,
+    pub tls_client: Option<Arc<tls::Client>>,
     /// Interval for refreshing the endpoints from the member list. Zero disables it.
     pub sync_interval: Duration,
 }
 
 /// A user name and password.
 #[derive(Clone, Debug)]
-pub struct Login {
+pub struct Credentials {
     pub name: String,
     pub password: String,
 }
@@ -208,19 +208,19 @@ impl Target {
             login: None,
             token: None,
             dial_timeout: DIAL_TIMEOUT,
-            secure: None,
+            tls_client: None,
             sync_interval: Duration::ZERO,
         }
     }
 
     /// Returns a separate target for each endpoint, with endpoint auto-sync disabled.
-    pub fn each(&self) -> impl Iterator<Item = Target> {
-        let alone = |address: &String| Target {
+    pub fn per_endpoint(&self) -> impl Iterator<Item = Target> {
+        let single_endpoint = |address: &String| Target {
             addresses: vec![address.clone()],
             sync_interval: Duration::ZERO,
             ..self.clone()
         };
-        self.addresses.iter().map(alone)
+        self.addresses.iter().map(single_endpoint)
     }
 }
 
@@ -232,7 +232,7 @@ pub fn address(endpoint: &str) -> String {
 
 /// An HTTP/2 connection to one endpoint. Clones share the connection.
 #[derive(Clone)]
-pub struct Line {
+pub struct Channel {
     /// The endpoint's address. It is allocated once per dial, so pointer equality identifies clones of one connection.
     address: Rc<str>,
     send: SendRequest<Bytes>,
@@ -240,22 +240,22 @@ pub struct Line {
     requests: Rc<[Request<()>]>,
 }
 
-impl Line {
+impl Channel {
     /// Connects to `address` and spawns the connection task on the current `LocalSet`.
-    pub async fn dial(target: &Target, address: &str, token: Option<&str>) -> Result<Line, Failure> {
-        let broken = |error: &dyn fmt::Display| Failure::Transport(format!("dialing {address}: {error}"));
+    pub async fn dial(target: &Target, address: &str, token: Option<&str>) -> Result<Channel, Failure> {
+        let dial_error = |error: &dyn fmt::Display| Failure::Transport(format!("dialing {address}: {error}"));
         let connect = async {
-            let socket = TcpStream::connect(address).await.map_err(|error| broken(&error))?;
-            socket.set_nodelay(true).map_err(|error| broken(&error))?;
-            let Some(secure) = &target.secure else {
+            let socket = TcpStream::connect(address).await.map_err(|error| dial_error(&error))?;
+            socket.set_nodelay(true).map_err(|error| dial_error(&error))?;
+            let Some(tls_client) = &target.tls_client else {
                 return drive(socket).await;
             };
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             let host = host.trim_start_matches('[').trim_end_matches(']');
-            drive(secure.connect(host, socket).await.map_err(|why| broken(&why))?).await
+            drive(tls_client.connect(host, socket).await.map_err(|reason| dial_error(&reason))?).await
         };
-        let send = tokio::time::timeout(target.dial_timeout, connect).await.map_err(|error| broken(&error))??;
-        Ok(Line { address: address.into(), send, requests: requests(address, token)? })
+        let send = tokio::time::timeout(target.dial_timeout, connect).await.map_err(|error| dial_error(&error))??;
+        Ok(Channel { address: address.into(), send, requests: requests(address, token)? })
     }
 
     /// Returns the endpoint's `host:port`.
@@ -264,12 +264,12 @@ impl Line {
     }
 
     /// Returns whether `self` and `other` share the same connection.
-    pub fn is(&self, other: &Line) -> bool {
+    pub fn same_connection(&self, other: &Channel) -> bool {
         Rc::ptr_eq(&self.address, &other.address)
     }
 
     /// Sets the auth token sent with later requests.
-    pub fn carry(&mut self, token: Option<&str>) -> Result<(), Failure> {
+    pub fn set_token(&mut self, token: Option<&str>) -> Result<(), Failure> {
         self.requests = requests(&self.address, token)?;
         Ok(())
     }
@@ -290,12 +290,12 @@ where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
     // Like grpc-go clients, coalesce the writes of calls that start together.
-    let (stream, cork) = tls::cork(InTurns { stream, read: 0 });
+    let (stream, cork) = tls::cork(YieldingStream { stream, read: 0 });
     let (send, mut connection) = builder().handshake(stream).await?;
     let mut pings = connection.ping_pong().expect("ping_pong is called only once per connection");
     tokio::task::spawn_local(async move {
         // Ignore the result, because every call on the connection receives the error.
-        let _ = cork.around(async { connection.await.map_err(io::Error::other) }).await;
+        let _ = cork.drive(async { connection.await.map_err(io::Error::other) }).await;
     });
     // Wait for a PING response, because the kernel accepts connections while the server is still starting, and calls would block until it is ready.
     pings.ping(h2::Ping::opaque()).await?;
@@ -303,15 +303,15 @@ where
 }
 
 /// A stream that yields after reading [`READ_BUDGET`] bytes. Otherwise, h2 reads megabytes at once from a fast server, and the data is evicted from the CPU cache before a call processes it.
-struct InTurns<S> {
+struct YieldingStream<S> {
     stream: S,
     /// Bytes read since the last yield.
     read: usize,
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for InTurns<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for YieldingStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.read >= TURN {
+        if self.read >= READ_BUDGET {
             self.read = 0;
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -323,7 +323,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for InTurns<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for InTurns<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for YieldingStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
@@ -355,7 +355,7 @@ fn builder() -> h2::client::Builder {
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(FRAME_MAX)
-        .initial_max_send_streams(STREAMS_AT_FIRST)
+        .initial_max_send_streams(INITIAL_MAX_STREAMS)
         .enable_push(false);
     builder
 }
@@ -367,18 +367,18 @@ fn requests(address: &str, token: Option<&str>) -> Result<Rc<[Request<()>]>, Fai
 }
 
 fn request(address: &str, path: &'static str, token: Option<&str>) -> Result<Request<()>, Failure> {
-    let bad = |error: &dyn fmt::Display| Failure::Transport(format!("{address}: {error}"));
+    let invalid = |error: &dyn fmt::Display| Failure::Transport(format!("{address}: {error}"));
     let uri = Uri::builder().scheme("http").authority(address).path_and_query(path);
     let mut request = Request::builder()
         .version(Version::HTTP_2)
         .method(Method::POST)
-        .uri(uri.build().map_err(|error| bad(&error))?)
+        .uri(uri.build().map_err(|error| invalid(&error))?)
         .header("content-type", "application/grpc")
         .header("te", "trailers");
     if let Some(token) = token {
         request = request.header("token", token);
     }
-    request.body(()).map_err(|error| bad(&error))
+    request.body(()).map_err(|error| invalid(&error))
 }
 
 /// Encodes `message` with the five-byte gRPC message prefix.
@@ -400,7 +400,7 @@ pub struct Duplex {
 
 impl Duplex {
     /// Wraps a call opened by `Channel::start`.
-    pub fn of((response, send): (ResponseFuture, SendStream<Bytes>)) -> Duplex {
+    pub fn new((response, send): (ResponseFuture, SendStream<Bytes>)) -> Duplex {
         Duplex { sender: Sender { send }, receiver: Receiver::Waiting(Box::new(response)) }
     }
 }
@@ -439,7 +439,7 @@ impl Receiver {
     /// Waits for the response headers and returns the message stream.
     pub async fn messages(&mut self) -> Result<&mut Messages, Failure> {
         if let Receiver::Waiting(response) = self {
-            *self = Receiver::Open(Messages::of(open(response).await?));
+            *self = Receiver::Open(Messages::new(open(response).await?));
         }
         match self {
             Receiver::Open(messages) => Ok(messages),
@@ -449,31 +449,31 @@ impl Receiver {
 }
 
 /// Reads a unary response, which must consist of exactly one message.
-pub async fn single(response: ResponseFuture) -> Result<Bytes, Failure> {
-    let mut messages = Messages::of(open(response).await?);
+pub async fn receive_unary(response: ResponseFuture) -> Result<Bytes, Failure> {
+    let mut messages = Messages::new(open(response).await?);
     let first = messages.next().await?;
     // The status comes after the message, so the stream must be read to its end.
-    let answer = first.ok_or_else(|| Failure::Wrong("no message".to_owned()))?;
+    let message = first.ok_or_else(|| Failure::InvalidResponse("no message".to_owned()))?;
     match messages.next().await? {
-        None => Ok(answer),
-        Some(_) => Err(Failure::Wrong("more than one message".to_owned())),
+        None => Ok(message),
+        Some(_) => Err(Failure::InvalidResponse("more than one message".to_owned())),
     }
 }
 
 /// Reads a large unary response without buffering it. Calls `on_fields` with runs of complete protobuf fields as they arrive.
-pub async fn single_in_parts(
+pub async fn receive_unary_incrementally(
     response: ResponseFuture,
-    mut each: impl FnMut(&[u8]) -> Result<(), Failure>,
+    mut on_fields: impl FnMut(&[u8]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let mut messages = Messages::of(open(response).await?);
-    let mut whole = 0;
+    let mut messages = Messages::new(open(response).await?);
+    let mut complete = 0;
     while let Some(part) = messages.next_part().await? {
-        each(&part.fields)?;
-        whole += u64::from(part.is_last);
+        on_fields(&part.fields)?;
+        complete += u64::from(part.is_last);
     }
-    match whole {
+    match complete {
         1 => Ok(()),
-        _ => Err(Failure::Wrong("expected exactly one complete message".to_owned())),
+        _ => Err(Failure::InvalidResponse("expected exactly one complete message".to_owned())),
     }
 }
 
@@ -499,7 +499,7 @@ pub struct Messages {
 }
 
 impl Messages {
-    fn of(body: RecvStream) -> Messages {
+    fn new(body: RecvStream) -> Messages {
         Messages { body, deframer: Deframer::default() }
     }
 
@@ -530,12 +530,12 @@ impl Messages {
     }
 
     async fn end(&mut self) -> Result<(), Failure> {
-        if self.deframer.is_in_a_message() {
-            return Err(Failure::Wrong("truncated message".to_owned()));
+        if self.deframer.has_partial_message() {
+            return Err(Failure::InvalidResponse("truncated message".to_owned()));
         }
         match self.body.trailers().await? {
             Some(trailers) => status(&trailers),
-            None => Err(Failure::Wrong("no grpc-status".to_owned())),
+            None => Err(Failure::InvalidResponse("no grpc-status".to_owned())),
         }
     }
 }
@@ -548,7 +548,7 @@ fn status(headers: &HeaderMap) -> Result<(), Failure> {
             let message = percent_decode(text("grpc-message").unwrap_or_default());
             Err(Failure::Status { code: code.parse().unwrap_or(2), message })
         }
-        None => Err(Failure::Wrong("no grpc-status".to_owned())),
+        None => Err(Failure::InvalidResponse("no grpc-status".to_owned())),
     }
 }
 
@@ -576,25 +576,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_read_as_clientv3_shows_them() {
-        let refused = |code, message: &str| Failure::Status { code, message: message.to_owned() }.to_string();
+    fn failures_display_like_clientv3() {
+        let render = |code, message: &str| Failure::Status { code, message: message.to_owned() }.to_string();
         assert_eq!(
-            refused(8, "etcdserver: mvcc: database space exceeded"),
+            render(8, "etcdserver: mvcc: database space exceeded"),
             "etcdserver: mvcc: database space exceeded"
         );
-        assert_eq!(refused(14, "bye"), "rpc error: code = Unavailable desc = bye");
+        assert_eq!(render(14, "bye"), "rpc error: code = Unavailable desc = bye");
         assert_eq!(percent_decode("a%20b%c3%a4 100%"), "a bä 100%");
     }
 
     #[test]
-    fn requests_stand_in_the_order_of_the_calls() {
-        for (place, rpc) in Rpc::ALL.iter().enumerate() {
-            assert_eq!(*rpc as usize, place);
+    fn rpc_list_is_in_discriminant_order() {
+        for (index, rpc) in Rpc::ALL.iter().enumerate() {
+            assert_eq!(*rpc as usize, index);
         }
     }
 
     #[test]
-    fn a_frame_is_a_flag_a_length_and_the_message() {
+    fn frame_prepends_flag_and_length() {
         let framed = frame(&api::pb::etcdserverpb::RangeRequest { key: "k".into(), ..Default::default() });
         assert_eq!(framed[..], [0, 0, 0, 0, 3, 0x0a, 1, b'k']);
     }

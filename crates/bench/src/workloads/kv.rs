@@ -11,7 +11,7 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 
 /// Number of keys per page for `range --paginate`.
-const PAGE: i64 = 10_000;
+const PAGE_SIZE: i64 = 10_000;
 
 /// The set of keys that a workload uses, and how they are chosen.
 #[derive(Clone, Copy, Debug)]
@@ -21,13 +21,13 @@ pub struct KeySpace {
     /// Whether request `i` uses key `i % size` instead of a random key.
     pub sequential: bool,
     /// Whether to encode keys exactly like etcd's `benchmark` tool, including stale buffer bytes (see [`KeyEncoder::reusing`]).
-    pub as_etcd: bool,
+    pub go_compatible: bool,
 }
 
 impl KeySpace {
     /// Returns an encoder for the keys of this key space.
     pub fn encoder(&self) -> KeyEncoder {
-        if self.as_etcd { KeyEncoder::reusing(self.key_size) } else { KeyEncoder::fresh(self.key_size) }
+        if self.go_compatible { KeyEncoder::reusing(self.key_size) } else { KeyEncoder::fresh(self.key_size) }
     }
 
     fn number(&self, sequence: u64, random: &mut Random) -> i64 {
@@ -47,7 +47,7 @@ pub struct KeyWorker {
 impl KeyWorker {
     /// Creates a worker with its own randomly seeded generator.
     pub fn new(space: &KeySpace) -> KeyWorker {
-        KeyWorker { random: Random::own(), encoder: space.encoder(), revision: 0 }
+        KeyWorker { random: Random::from_entropy(), encoder: space.encoder(), revision: 0 }
     }
 
     fn key(&mut self, space: &KeySpace, sequence: u64) -> Result<Bytes, Failure> {
@@ -59,22 +59,22 @@ impl KeyWorker {
         let key = self
             .encoder
             .key(number)
-            .ok_or_else(|| Failure::Wrong(format!("key {number} does not fit the key size")))?;
+            .ok_or_else(|| Failure::InvalidResponse(format!("key {number} does not fit the key size")))?;
         Ok(Bytes::copy_from_slice(key))
     }
 
-    fn wrote_at(&mut self, revision: Option<i64>) -> Result<(), Failure> {
+    fn check_write_revision(&mut self, revision: Option<i64>) -> Result<(), Failure> {
         let revision = revision.ok_or_else(malformed)?;
         if revision <= self.revision {
-            return Err(Failure::Wrong("revision did not increase after a write".to_owned()));
+            return Err(Failure::InvalidResponse("revision did not increase after a write".to_owned()));
         }
         self.revision = revision;
         Ok(())
     }
 
-    fn read_at(&mut self, revision: i64, may_lag: bool) -> Result<(), Failure> {
+    fn check_read_revision(&mut self, revision: i64, may_lag: bool) -> Result<(), Failure> {
         if revision == 0 || (revision < self.revision && !may_lag) {
-            return Err(Failure::Wrong("read returned an older revision than an earlier response".to_owned()));
+            return Err(Failure::InvalidResponse("read returned an older revision than an earlier response".to_owned()));
         }
         self.revision = self.revision.max(revision);
         Ok(())
@@ -83,7 +83,7 @@ impl KeyWorker {
 
 /// Returns the error for a response that cannot be decoded.
 pub fn malformed() -> Failure {
-    Failure::Wrong("malformed message".to_owned())
+    Failure::InvalidResponse("malformed message".to_owned())
 }
 
 /// The workload of the `put` command.
@@ -100,7 +100,7 @@ impl Workload for Put {
         Ok(KeyWorker::new(&self.space))
     }
 
-    async fn once(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
         (0, self.put(worker, conn, sequence).await)
     }
 }
@@ -109,8 +109,8 @@ impl Put {
     async fn put(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> Result<(), Failure> {
         let key = worker.key(&self.space, sequence)?;
         let request = pb::PutRequest { key, value: self.value.clone(), ..pb::PutRequest::default() };
-        let answer = conn.unary(Rpc::Put, frame(&request)).await?;
-        worker.wrote_at(skim::revision(&answer))
+        let response = conn.unary(Rpc::Put, frame(&request)).await?;
+        worker.check_write_revision(skim::revision(&response))
     }
 }
 
@@ -147,13 +147,13 @@ impl Range {
     }
 
     /// Creates a workload that reads single keys from `space`, all of which must exist.
-    pub fn of_space(space: KeySpace, serializable: bool) -> Range {
+    pub fn single_keys(space: KeySpace, serializable: bool) -> Range {
         let request = pb::RangeRequest { serializable, ..pb::RangeRequest::default() };
         Range { request, mode: RangeMode::Unary, space: Some(space), expected: Some(1), framed: Bytes::new() }
     }
 
     fn space(&self) -> KeySpace {
-        self.space.unwrap_or(KeySpace { key_size: 8, size: 1, sequential: false, as_etcd: false })
+        self.space.unwrap_or(KeySpace { key_size: 8, size: 1, sequential: false, go_compatible: false })
     }
 
     async fn unary(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> Result<u64, Failure> {
@@ -161,14 +161,14 @@ impl Range {
             Some(space) => frame(&pb::RangeRequest { key: worker.key(space, sequence)?, ..self.request.clone() }),
             None => self.framed.clone(),
         };
-        let answer = conn.unary(Rpc::Range, framed).await?;
-        let seen = skim::range(&answer).ok_or_else(malformed)?;
-        worker.read_at(seen.revision, self.may_lag(conn))?;
-        Ok(seen.kvs)
+        let response = conn.unary(Rpc::Range, framed).await?;
+        let summary = skim::range(&response).ok_or_else(malformed)?;
+        worker.check_read_revision(summary.revision, self.may_lag(conn))?;
+        Ok(summary.kvs)
     }
 
     fn may_lag(&self, conn: &Conn) -> bool {
-        self.request.serializable && !conn.is_steady()
+        self.request.serializable && !conn.has_single_channel()
     }
 
     async fn streamed(&self, worker: &mut KeyWorker, conn: &mut Conn) -> Result<u64, Failure> {
@@ -176,36 +176,36 @@ impl Range {
         call.sender.send(self.framed.clone())?;
         call.sender.finish()?;
         let (mut kvs, mut revision) = (0, 0);
-        while let Some(answer) = call.receiver.next().await? {
+        while let Some(response) = call.receiver.next().await? {
             let mut part: &[u8] = &[];
-            for field in skim::Fields::of(&answer) {
+            for field in skim::Fields::new(&response) {
                 if let (1, skim::Value::Bytes(bytes)) = field.ok_or_else(malformed)? {
                     part = bytes;
                 }
             }
-            let seen = skim::range(part).ok_or_else(malformed)?;
-            kvs += seen.kvs;
-            revision = revision.max(seen.revision);
+            let summary = skim::range(part).ok_or_else(malformed)?;
+            kvs += summary.kvs;
+            revision = revision.max(summary.revision);
         }
-        worker.read_at(revision, self.may_lag(conn))?;
+        worker.check_read_revision(revision, self.may_lag(conn))?;
         Ok(kvs)
     }
 
     async fn pages(&self, worker: &mut KeyWorker, conn: &mut Conn) -> Result<u64, Failure> {
-        let mut request = pb::RangeRequest { limit: PAGE, ..self.request.clone() };
+        let mut request = pb::RangeRequest { limit: PAGE_SIZE, ..self.request.clone() };
         let mut kvs = 0;
         loop {
-            let answer = conn.unary(Rpc::Range, frame(&request)).await?;
-            let seen = skim::range(&answer).ok_or_else(malformed)?;
-            kvs += seen.kvs;
+            let response = conn.unary(Rpc::Range, frame(&request)).await?;
+            let summary = skim::range(&response).ok_or_else(malformed)?;
+            kvs += summary.kvs;
             if request.revision == 0 {
-                worker.read_at(seen.revision, self.may_lag(conn))?;
-                request.revision = seen.revision;
+                worker.check_read_revision(summary.revision, self.may_lag(conn))?;
+                request.revision = summary.revision;
             }
-            if !seen.more {
+            if !summary.more {
                 return Ok(kvs);
             }
-            let mut next = seen.last_key.to_vec();
+            let mut next = summary.last_key.to_vec();
             next.push(0);
             request.key = next.into();
         }
@@ -215,13 +215,13 @@ impl Range {
         let kvs = match self.mode {
             RangeMode::Unary => self.unary(worker, conn, sequence).await?,
             RangeMode::Stream => match self.streamed(worker, conn).await {
-                Err(refused) if conn.logs_in_after(&refused).await => self.streamed(worker, conn).await?,
+                Err(failure) if conn.reauthenticate(&failure).await => self.streamed(worker, conn).await?,
                 kvs => kvs?,
             },
             RangeMode::Pages => self.pages(worker, conn).await?,
         };
         match self.expected {
-            Some(expected) if expected != kvs => Err(Failure::Wrong(format!("got {kvs} keys, expected {expected}"))),
+            Some(expected) if expected != kvs => Err(Failure::InvalidResponse(format!("got {kvs} keys, expected {expected}"))),
             _ => Ok(()),
         }
     }
@@ -234,7 +234,7 @@ impl Workload for Range {
         Ok(KeyWorker::new(&self.space()))
     }
 
-    async fn once(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
         (0, self.range(worker, conn, sequence).await)
     }
 }
@@ -255,12 +255,12 @@ impl TxnPut {
             let key = worker.encode(i64::try_from(number).unwrap_or(i64::MAX))?;
             request.success.push(put_op(key, self.value.clone()));
         }
-        let answer = conn.unary(Rpc::Txn, frame(&request)).await?;
-        let seen = skim::txn(&answer).ok_or_else(malformed)?;
-        if !seen.succeeded || seen.answers != self.ops {
-            return Err(Failure::Wrong(format!("got {} operation responses, expected {}", seen.answers, self.ops)));
+        let response = conn.unary(Rpc::Txn, frame(&request)).await?;
+        let summary = skim::txn(&response).ok_or_else(malformed)?;
+        if !summary.succeeded || summary.responses != self.ops {
+            return Err(Failure::InvalidResponse(format!("got {} operation responses, expected {}", summary.responses, self.ops)));
         }
-        worker.wrote_at(Some(seen.revision))
+        worker.check_write_revision(Some(summary.revision))
     }
 }
 
@@ -271,7 +271,7 @@ impl Workload for TxnPut {
         Ok(KeyWorker::new(&self.space))
     }
 
-    async fn once(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
         (0, self.txn(worker, conn, sequence).await)
     }
 }
@@ -301,16 +301,16 @@ pub struct TxnMixed {
 #[derive(Clone, Debug)]
 pub enum MixedRead {
     /// A fixed range, as a pre-encoded transaction. Each response must contain either `limit` keys or all keys in the range.
-    Same { framed: Bytes, limit: u64, serializable: bool },
+    Fixed { framed: Bytes, limit: u64, serializable: bool },
     /// A random run of adjacent keys, all of which must exist.
     Window(Window),
 }
 
 impl MixedRead {
     /// Creates a read that requests the same range every time.
-    pub fn same(range: pb::RangeRequest) -> MixedRead {
+    pub fn fixed(range: pb::RangeRequest) -> MixedRead {
         let limit = u64::try_from(range.limit).unwrap_or_default();
-        MixedRead::Same { limit, serializable: range.serializable, framed: read_txn(range) }
+        MixedRead::Fixed { limit, serializable: range.serializable, framed: read_txn(range) }
     }
 }
 
@@ -347,20 +347,20 @@ impl Window {
     }
 
     /// Returns the number of valid start positions for the window.
-    fn places(&self) -> u64 {
+    fn positions(&self) -> u64 {
         (self.keys - self.width + 1) as u64
     }
 
-    fn key(&self, place: usize) -> Bytes {
-        self.sorted.slice(place * self.key_size..(place + 1) * self.key_size)
+    fn key(&self, index: usize) -> Bytes {
+        self.sorted.slice(index * self.key_size..(index + 1) * self.key_size)
     }
 
     /// Returns a request for the `width` keys starting at `index`.
-    fn range(&self, place: usize) -> pb::RangeRequest {
-        let end = place + self.width;
+    fn range(&self, index: usize) -> pb::RangeRequest {
+        let end = index + self.width;
         // If the window includes the last key, leave the range open-ended.
         let range_end = if end < self.keys { self.key(end) } else { Bytes::from_static(&[0]) };
-        pb::RangeRequest { key: self.key(place), range_end, ..pb::RangeRequest::default() }
+        pb::RangeRequest { key: self.key(index), range_end, ..pb::RangeRequest::default() }
     }
 }
 
@@ -372,36 +372,36 @@ pub const WRITES: usize = 1;
 impl TxnMixed {
     async fn read(&self, worker: &mut KeyWorker, conn: &mut Conn) -> Result<(), Failure> {
         let framed = match &self.read {
-            MixedRead::Same { framed, .. } => framed.clone(),
-            MixedRead::Window(window) => read_txn(window.range(worker.random.below(window.places()) as usize)),
+            MixedRead::Fixed { framed, .. } => framed.clone(),
+            MixedRead::Window(window) => read_txn(window.range(worker.random.below(window.positions()) as usize)),
         };
-        let answer = conn.unary(Rpc::Txn, framed).await?;
-        let seen = skim::txn(&answer).ok_or_else(malformed)?;
-        let range = seen.range.and_then(skim::range).ok_or_else(malformed)?;
+        let response = conn.unary(Rpc::Txn, framed).await?;
+        let summary = skim::txn(&response).ok_or_else(malformed)?;
+        let range = summary.range.and_then(skim::range).ok_or_else(malformed)?;
         let count = range.count.unsigned_abs();
         let complete = match &self.read {
-            MixedRead::Same { limit, .. } => range.kvs == count || (*limit > 0 && range.kvs == *limit),
+            MixedRead::Fixed { limit, .. } => range.kvs == count || (*limit > 0 && range.kvs == *limit),
             MixedRead::Window(window) => range.kvs == window.width as u64 && range.kvs == count,
         };
         if !complete {
-            return Err(Failure::Wrong(format!("got {} keys from a range with count {count}", range.kvs)));
+            return Err(Failure::InvalidResponse(format!("got {} keys from a range with count {count}", range.kvs)));
         }
-        let serializable = matches!(self.read, MixedRead::Same { serializable: true, .. });
-        worker.read_at(seen.revision, serializable && !conn.is_steady())
+        let serializable = matches!(self.read, MixedRead::Fixed { serializable: true, .. });
+        worker.check_read_revision(summary.revision, serializable && !conn.has_single_channel())
     }
 
     async fn write(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> Result<(), Failure> {
         let key = worker.key(&self.space, sequence)?;
         let request = pb::TxnRequest { success: vec![put_op(key, self.value.clone())], ..pb::TxnRequest::default() };
-        let answer = conn.unary(Rpc::Txn, frame(&request)).await?;
-        worker.wrote_at(skim::revision(&answer))
+        let response = conn.unary(Rpc::Txn, frame(&request)).await?;
+        worker.check_write_revision(skim::revision(&response))
     }
 }
 
 impl Workload for TxnMixed {
     type Worker = KeyWorker;
 
-    fn lanes(&self) -> usize {
+    fn series_count(&self) -> usize {
         2
     }
 
@@ -409,7 +409,7 @@ impl Workload for TxnMixed {
         Ok(KeyWorker::new(&self.space))
     }
 
-    async fn once(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
         if worker.random.unit() < self.ratio / (1.0 + self.ratio) {
             (READS, self.read(worker, conn).await)
         } else {
@@ -424,28 +424,28 @@ mod tests {
     use std::collections::BTreeSet;
 
     fn space(size: u64) -> KeySpace {
-        KeySpace { key_size: 4, size, sequential: true, as_etcd: false }
+        KeySpace { key_size: 4, size, sequential: true, go_compatible: false }
     }
 
     #[test]
-    fn every_window_has_as_many_keys_as_it_says() {
+    fn every_window_contains_width_keys() {
         let mut encoder = space(300).encoder();
         let all: BTreeSet<Bytes> =
             (0..300).filter_map(|number| encoder.key(number).map(Bytes::copy_from_slice)).collect();
         let window = Window::new(&space(300), 10);
-        assert_eq!(window.places(), 291);
-        for place in 0..291 {
-            let range = window.range(place);
+        assert_eq!(window.positions(), 291);
+        for index in 0..291 {
+            let range = window.range(index);
             let open_end = range.range_end == [0][..];
             let inside = all.iter().filter(|key| **key >= range.key && (open_end || **key < range.range_end));
-            assert_eq!(inside.count(), 10, "at {place}");
+            assert_eq!(inside.count(), 10, "at {index}");
         }
     }
 
     #[test]
-    fn a_window_wider_than_its_space_is_the_space() {
+    fn window_is_clamped_to_key_space() {
         let window = Window::new(&space(3), 10);
-        assert_eq!((window.width, window.places()), (3, 1));
+        assert_eq!((window.width, window.positions()), (3, 1));
         assert_eq!(window.range(0).range_end, [0][..]);
     }
 }

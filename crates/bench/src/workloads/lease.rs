@@ -22,7 +22,7 @@ impl Workload for KeepAlive {
         Lease::grant(TTL, conn).await
     }
 
-    async fn once(&self, lease: &mut Lease, conn: &mut Conn, _sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(&self, lease: &mut Lease, conn: &mut Conn, _sequence: u64) -> (usize, Result<(), Failure>) {
         (0, lease.keep_alive(conn).await)
     }
 }
@@ -49,15 +49,15 @@ impl Lease {
         let mut call = conn.stream(Rpc::LeaseKeepAlive).await?;
         call.sender.send(self.framed.clone())?;
         call.sender.finish()?;
-        let answer = call.receiver.next().await?.ok_or_else(|| Failure::Wrong("no message".to_owned()))?;
-        let (id, ttl) = skim::keep_alive(&answer).ok_or_else(malformed)?;
+        let response = call.receiver.next().await?.ok_or_else(|| Failure::InvalidResponse("no message".to_owned()))?;
+        let (id, ttl) = skim::keep_alive(&response).ok_or_else(malformed)?;
         if id != self.id || ttl != self.ttl {
-            return Err(Failure::Wrong(format!("keepalive returned an unexpected lease ID {id:x} or TTL {ttl} s")));
+            return Err(Failure::InvalidResponse(format!("keepalive returned an unexpected lease ID {id:x} or TTL {ttl} s")));
         }
         // clientv3 cancels the stream here. Reading to the end costs the server no more and lets this tool check the status.
         match call.receiver.next().await? {
             None => Ok(()),
-            Some(_) => Err(Failure::Wrong("more than one message".to_owned())),
+            Some(_) => Err(Failure::InvalidResponse("more than one message".to_owned())),
         }
     }
 

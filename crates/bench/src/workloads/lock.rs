@@ -104,22 +104,22 @@ impl Lock {
 
     async fn lock_client(&mut self, conn: &mut Conn) -> Result<(), Failure> {
         self.key = format!("{NAME}/{:x}", self.lease()).into();
-        let answer: pb::TxnResponse = conn.call(Rpc::Txn, &self.queue_up()).await?;
-        let header = answer.header.map_or(0, |header| header.revision);
-        let found = answer.responses.into_iter().next().and_then(|op| op.response);
-        let mine = match found {
-            Some(Response::ResponseRange(range)) if !answer.succeeded => range.kvs.first().map(|kv| kv.create_revision),
+        let response: pb::TxnResponse = conn.call(Rpc::Txn, &self.acquire_txn()).await?;
+        let header = response.header.map_or(0, |header| header.revision);
+        let found = response.responses.into_iter().next().and_then(|op| op.response);
+        let my_revision = match found {
+            Some(Response::ResponseRange(range)) if !response.succeeded => range.kvs.first().map(|kv| kv.create_revision),
             _ => Some(header),
         };
-        let mine = mine.ok_or_else(malformed)?;
-        while let Some((key, revision)) = before(conn, mine).await? {
-            until_deleted(conn, key, revision + 1).await?;
+        let my_revision = my_revision.ok_or_else(malformed)?;
+        while let Some((key, revision)) = predecessor(conn, my_revision).await? {
+            wait_for_delete(conn, key, revision + 1).await?;
         }
         Ok(())
     }
 
     /// Builds the transaction that creates the worker's lock key, or reads it if it already exists.
-    fn queue_up(&self) -> pb::TxnRequest {
+    fn acquire_txn(&self) -> pb::TxnRequest {
         let absent = pb::Compare {
             result: CompareResult::Equal as i32,
             target: CompareTarget::Create as i32,
@@ -160,31 +160,31 @@ async fn renew(lease: Lease, mut conn: Conn) {
 }
 
 /// Returns the newest lock key created before `my_revision`, and the store revision of that read.
-async fn before(conn: &mut Conn, mine: i64) -> Result<Option<(Bytes, i64)>, Failure> {
+async fn predecessor(conn: &mut Conn, my_revision: i64) -> Result<Option<(Bytes, i64)>, Failure> {
     let request = pb::RangeRequest {
         key: format!("{NAME}/").into(),
         range_end: format!("{NAME}0").into(),
         limit: 1,
         sort_order: pb::range_request::SortOrder::Descend as i32,
         sort_target: pb::range_request::SortTarget::Create as i32,
-        max_create_revision: mine - 1,
+        max_create_revision: my_revision - 1,
         ..pb::RangeRequest::default()
     };
-    let answer: pb::RangeResponse = conn.call(Rpc::Range, &request).await?;
-    let revision = answer.header.map_or(0, |header| header.revision);
-    Ok(answer.kvs.into_iter().next().map(|kv| (kv.key, revision)))
+    let response: pb::RangeResponse = conn.call(Rpc::Range, &request).await?;
+    let revision = response.header.map_or(0, |header| header.revision);
+    Ok(response.kvs.into_iter().next().map(|kv| (kv.key, revision)))
 }
 
-async fn until_deleted(conn: &mut Conn, key: Bytes, start_revision: i64) -> Result<(), Failure> {
+async fn wait_for_delete(conn: &mut Conn, key: Bytes, start_revision: i64) -> Result<(), Failure> {
     let mut call = conn.stream(Rpc::Watch).await?;
     call.sender.send(framed(pb::WatchCreateRequest { key, start_revision, ..pb::WatchCreateRequest::default() }))?;
     loop {
-        let answer = call.receiver.next().await?.ok_or_else(malformed)?;
-        let answer = pb::WatchResponse::decode(answer).map_err(|_| malformed())?;
-        if answer.canceled {
-            return Err(Failure::Wrong(format!("watch canceled: {}", answer.cancel_reason)));
+        let response = call.receiver.next().await?.ok_or_else(malformed)?;
+        let response = pb::WatchResponse::decode(response).map_err(|_| malformed())?;
+        if response.canceled {
+            return Err(Failure::InvalidResponse(format!("watch canceled: {}", response.cancel_reason)));
         }
-        if answer.events.iter().any(|event| event.r#type == EventType::Delete as i32) {
+        if response.events.iter().any(|event| event.r#type == EventType::Delete as i32) {
             return Ok(());
         }
     }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 
 /// Key size in bytes.
-const KEY: usize = 16;
+const KEY_SIZE: usize = 16;
 
 /// The isolation level of an STM transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl Isolation {
         })
     }
 
-    fn one_revision(self) -> bool {
+    fn pins_revision(self) -> bool {
         matches!(self, Isolation::Serializable | Isolation::SerializableSnapshot)
     }
 }
@@ -67,7 +67,7 @@ pub struct Worker {
 
 /// The read set of one transaction attempt.
 #[derive(Debug, Default)]
-struct Reads {
+struct ReadSet {
     /// The keys read and their modification revisions, which are 0 for missing keys.
     seen: Vec<(Bytes, i64)>,
     revision: i64,
@@ -78,10 +78,10 @@ impl Workload for Stm {
 
     async fn prepare(&self, _id: usize, conn: &mut Conn) -> Result<Worker, Failure> {
         let lock = Lock::new(self.locker, conn).await?;
-        Ok(Worker { random: Random::own(), encoder: KeyEncoder::fresh(KEY), lock })
+        Ok(Worker { random: Random::from_entropy(), encoder: KeyEncoder::fresh(KEY_SIZE), lock })
     }
 
-    async fn once(&self, worker: &mut Worker, conn: &mut Conn, _sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(&self, worker: &mut Worker, conn: &mut Conn, _sequence: u64) -> (usize, Result<(), Failure>) {
         (0, self.transact(worker, conn).await)
     }
 
@@ -92,14 +92,14 @@ impl Workload for Stm {
 
 impl Stm {
     async fn transact(&self, worker: &mut Worker, conn: &mut Conn) -> Result<(), Failure> {
-        let keys = self.draw(worker)?;
+        let keys = self.pick_keys(worker)?;
         worker.lock.lock(conn).await?;
-        let done = self.until_it_holds(worker, conn, &keys).await;
+        let result = self.retry_until_committed(worker, conn, &keys).await;
         worker.lock.unlock(conn).await?;
-        done
+        result
     }
 
-    async fn until_it_holds(&self, worker: &mut Worker, conn: &mut Conn, keys: &[Bytes]) -> Result<(), Failure> {
+    async fn retry_until_committed(&self, worker: &mut Worker, conn: &mut Conn, keys: &[Bytes]) -> Result<(), Failure> {
         loop {
             let reads = self.read(conn, keys).await?;
             if self.commit(worker, conn, &reads).await? {
@@ -108,36 +108,36 @@ impl Stm {
         }
     }
 
-    fn draw(&self, worker: &mut Worker) -> Result<Vec<Bytes>, Failure> {
+    fn pick_keys(&self, worker: &mut Worker) -> Result<Vec<Bytes>, Failure> {
         let mut numbers = BTreeSet::new();
         while (numbers.len() as u64) < self.keys_per_txn.min(self.keys) {
             numbers.insert(worker.random.below(self.keys));
         }
         let key = |number| worker.encoder.key(i64::try_from(number).unwrap_or(i64::MAX)).map(Bytes::copy_from_slice);
-        numbers.into_iter().map(key).collect::<Option<_>>().ok_or_else(|| Failure::Wrong("key too long".to_owned()))
+        numbers.into_iter().map(key).collect::<Option<_>>().ok_or_else(|| Failure::InvalidResponse("key too long".to_owned()))
     }
 
-    async fn read(&self, conn: &mut Conn, keys: &[Bytes]) -> Result<Reads, Failure> {
-        let mut reads = Reads::default();
+    async fn read(&self, conn: &mut Conn, keys: &[Bytes]) -> Result<ReadSet, Failure> {
+        let mut reads = ReadSet::default();
         for key in keys {
-            let one = self.isolation.one_revision();
+            let pinned = self.isolation.pins_revision();
             let request = pb::RangeRequest {
                 key: key.clone(),
-                serializable: !one || reads.revision > 0,
-                revision: if one { reads.revision } else { 0 },
+                serializable: !pinned || reads.revision > 0,
+                revision: if pinned { reads.revision } else { 0 },
                 ..pb::RangeRequest::default()
             };
-            let answer = conn.unary(Rpc::Range, frame(&request)).await?;
-            let seen = skim::range(&answer).ok_or_else(malformed)?;
+            let response = conn.unary(Rpc::Range, frame(&request)).await?;
+            let summary = skim::range(&response).ok_or_else(malformed)?;
             if reads.revision == 0 {
-                reads.revision = seen.revision;
+                reads.revision = summary.revision;
             }
-            reads.seen.push((key.clone(), seen.last_mod_revision));
+            reads.seen.push((key.clone(), summary.last_mod_revision));
         }
         Ok(reads)
     }
 
-    async fn commit(&self, worker: &mut Worker, conn: &mut Conn, reads: &Reads) -> Result<bool, Failure> {
+    async fn commit(&self, worker: &mut Worker, conn: &mut Conn, reads: &ReadSet) -> Result<bool, Failure> {
         let writes = reads.seen.len() as u64 * self.write_percent / 100;
         let written = reads.seen.iter().take(usize::try_from(writes).unwrap_or(usize::MAX));
         let request = pb::TxnRequest {
@@ -145,11 +145,11 @@ impl Stm {
             success: written.map(|(key, _)| put_op(key.clone(), worker.random.bytes(self.value_size))).collect(),
             failure: Vec::new(),
         };
-        let answer = conn.unary(Rpc::Txn, frame(&request)).await?;
-        Ok(skim::txn(&answer).ok_or_else(malformed)?.succeeded)
+        let response = conn.unary(Rpc::Txn, frame(&request)).await?;
+        Ok(skim::txn(&response).ok_or_else(malformed)?.succeeded)
     }
 
-    fn conditions<'a>(&self, reads: &Reads, written: impl Iterator<Item = &'a Bytes>) -> Vec<pb::Compare> {
+    fn conditions<'a>(&self, reads: &ReadSet, written: impl Iterator<Item = &'a Bytes>) -> Vec<pb::Compare> {
         let unchanged = reads.seen.iter().map(|(key, revision)| mod_revision(key, CompareResult::Equal, *revision));
         match self.isolation {
             Isolation::ReadCommitted => Vec::new(),

@@ -5,9 +5,9 @@
 //! Puts and watchers use separate threads and connections, so that a put response never queues behind thousands of events.
 
 use crate::conn::Conn;
-use crate::pacer::{Alarm, Pace, Pacer};
+use crate::pacer::{PreciseTimer, Pace, Pacer};
 use crate::procs::{self, Usage};
-use crate::runner::{refused, runtime};
+use crate::runner::{into_io_error, runtime};
 use crate::samples::Samples;
 use crate::skim;
 use crate::wire::{Duplex, Failure, Rpc, Target, frame};
@@ -26,24 +26,24 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::Instant;
 
 /// How long to wait for outstanding put responses after the run ends, and for the next event while some are missing.
-const PATIENCE: Duration = Duration::from_secs(60);
-const CHECK: Duration = Duration::from_millis(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Interval for updating the progress counter.
-const LOOK: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before a broken watch stream is reopened.
-pub const REOPEN: Duration = Duration::from_millis(100);
+pub const REOPEN_DELAY: Duration = Duration::from_millis(100);
 /// Size in bytes of the sequence number at the start of each value.
-const NUMBER: usize = 8;
+const SEQUENCE_BYTES: usize = 8;
 /// Number of puts that the watcher thread caches, enough for a few batches of replayed history.
-const KNOWN: usize = 4096;
+const PUT_CACHE_SIZE: usize = 4096;
 
 /// The instant from which an event's latency is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum LatencyOrigin {
     /// Measure from when the put was sent.
     Sent,
     /// Measure from the put's response, as `watch-latency` does. The latency is zero if the event arrives first.
-    Answered,
+    Acknowledged,
 }
 
 /// The parameters of a watch benchmark.
@@ -62,7 +62,7 @@ pub struct Plan {
     pub puts: Option<u64>,
     pub duration: Option<Duration>,
     pub pace: Pace,
-    pub origin: Origin,
+    pub origin: LatencyOrigin,
     /// Whether to record per-second statistics.
     pub sample: bool,
     /// IDs of the server processes whose CPU time and memory are measured.
@@ -114,44 +114,44 @@ impl Outcome {
 
 /// The send and acknowledgment times of one put.
 #[derive(Clone, Copy, Debug)]
-struct Sent {
-    from: Instant,
-    answered: Option<Instant>,
+struct PutRecord {
+    sent_at: Instant,
+    acked_at: Option<Instant>,
     /// Whether the put is counted among the expected events. That happens when its response or first event arrives.
     counted: bool,
 }
 
 /// State shared between the put thread and the watcher thread.
 #[derive(Debug)]
-struct Board {
+struct PutTracker {
     keys: Vec<Bytes>,
-    ledger: Mutex<Ledger>,
+    log: Mutex<PutLog>,
     /// Set when all puts have completed.
     all_sent: AtomicBool,
 }
 
 #[derive(Debug)]
-struct Ledger {
-    sent: Vec<Option<Sent>>,
-    of_key: Vec<u64>,
+struct PutLog {
+    sent: Vec<Option<PutRecord>>,
+    applied_per_key: Vec<u64>,
 }
 
 /// State and measurements shared by the tasks that read the watch streams.
 #[derive(Debug)]
 struct Listener {
-    board: Arc<Board>,
+    tracker: Arc<PutTracker>,
     watchers_per_stream: usize,
     prev_kv: bool,
-    origin: Origin,
+    origin: LatencyOrigin,
     creation: RefCell<Samples>,
     events: RefCell<Samples>,
     last_event: Cell<Option<Instant>>,
     /// A direct-mapped cache of puts by sequence number, because many watchers receive an event for the same put.
-    known: RefCell<Vec<Option<(u64, Sent)>>>,
+    put_cache: RefCell<Vec<Option<(u64, PutRecord)>>>,
 }
 
 /// The event latencies and the time of the last event, as measured by the watcher thread.
-struct Heard {
+struct WatchResult {
     events: Samples,
     last: Option<Instant>,
 }
@@ -166,7 +166,7 @@ struct Watcher {
 
 /// A watch response that has been only partly received.
 #[derive(Debug, Default)]
-struct Response {
+struct PartialResponse {
     /// The watch ID, or 0 until that field arrives. Requested IDs start at 1.
     watch_id: i64,
     /// For each event so far, the instant from which its latency is measured.
@@ -177,35 +177,35 @@ type Watchers = Rc<RefCell<Vec<Watcher>>>;
 
 /// Runs the watch benchmark to completion.
 pub fn run(plan: &Plan) -> io::Result<Outcome> {
-    run_seen(plan, &AtomicU64::new(0))
+    run_with_progress(plan, &AtomicU64::new(0))
 }
 
 /// Like [`run`], but stores the number of events received in `counter` so that other threads can observe progress.
-pub fn run_seen(plan: &Plan, seen: &AtomicU64) -> io::Result<Outcome> {
-    let board = Arc::new(Board::new(plan));
+pub fn run_with_progress(plan: &Plan, counter: &AtomicU64) -> io::Result<Outcome> {
+    let tracker = Arc::new(PutTracker::new(plan));
     let (runtime, local) = (runtime()?, LocalSet::new());
     let conns = Conn::open_all(&plan.target, plan.conns.min(plan.put_clients).max(1));
-    let conns = runtime.block_on(local.run_until(conns)).map_err(refused)?;
+    let conns = runtime.block_on(local.run_until(conns)).map_err(into_io_error)?;
     std::thread::scope(|scope| {
-        let (tell, created) = mpsc::channel();
-        let watchers = scope.spawn(|| watch_all(plan, &board, tell, seen));
-        let heard = || watchers.join().unwrap_or_else(|_| Err(io::Error::other("the watcher thread panicked")));
+        let (created_tx, created) = mpsc::channel();
+        let watchers = scope.spawn(|| watch_all(plan, &tracker, created_tx, counter));
+        let join_watchers = || watchers.join().unwrap_or_else(|_| Err(io::Error::other("the watcher thread panicked")));
         let Ok((creation, creation_took)) = created.recv() else {
-            return Err(heard().err().unwrap_or_else(|| io::Error::other("the watcher thread exited before creating the watchers")));
+            return Err(join_watchers().err().unwrap_or_else(|| io::Error::other("the watcher thread exited before creating the watchers")));
         };
         let (cpu, before, start) = (procs::own_cpu(), Usage::of_all(&plan.servers), Instant::now());
-        let all_sent = AllSent(&board);
-        let puts = runtime.block_on(local.run_until(put_all(plan, &conns, &board)));
+        let all_sent = AllSent(&tracker);
+        let puts = runtime.block_on(local.run_until(put_all(plan, &conns, &tracker)));
         let puts_took = start.elapsed();
         drop(all_sent);
-        let heard = heard()?;
+        let watch_result = join_watchers()?;
         Ok(Outcome {
             creation,
             creation_took,
             puts: puts?,
             puts_took,
-            events: heard.events,
-            took: heard.last.map_or(puts_took, |last| last - start),
+            events: watch_result.events,
+            took: watch_result.last.map_or(puts_took, |last| last - start),
             own_cpu: procs::own_cpu().saturating_sub(cpu),
             servers: Usage::since(before.ok(), &plan.servers),
         })
@@ -213,7 +213,7 @@ pub fn run_seen(plan: &Plan, seen: &AtomicU64) -> io::Result<Outcome> {
 }
 
 /// A guard that signals the watcher thread on drop that no more puts follow, even if the puts failed.
-struct AllSent<'a>(&'a Board);
+struct AllSent<'a>(&'a PutTracker);
 
 impl Drop for AllSent<'_> {
     fn drop(&mut self) {
@@ -224,28 +224,28 @@ impl Drop for AllSent<'_> {
 /// Runs the watcher thread. Reports on `created` once all watchers exist, and then receives events until none are missing.
 fn watch_all(
     plan: &Plan,
-    board: &Arc<Board>,
+    tracker: &Arc<PutTracker>,
     created: mpsc::Sender<(Samples, Duration)>,
-    seen: &AtomicU64,
-) -> io::Result<Heard> {
-    if matches!(plan.pace, Pace::Open { .. }) {
+    counter: &AtomicU64,
+) -> io::Result<WatchResult> {
+    if matches!(plan.pace, Pace::OpenLoop { .. }) {
         // Put latency is measured on the same core, so event processing must not delay the puts.
-        crate::affinity::give_way();
+        crate::affinity::set_idle_priority();
     }
-    runtime()?.block_on(LocalSet::new().run_until(listen(plan, board, created, seen)))
+    runtime()?.block_on(LocalSet::new().run_until(listen(plan, tracker, created, counter)))
 }
 
 async fn listen(
     plan: &Plan,
-    board: &Arc<Board>,
+    tracker: &Arc<PutTracker>,
     created: mpsc::Sender<(Samples, Duration)>,
-    seen: &AtomicU64,
-) -> io::Result<Heard> {
-    let listener = Rc::new(Listener::new(plan, board.clone()));
+    counter: &AtomicU64,
+) -> io::Result<WatchResult> {
+    let listener = Rc::new(Listener::new(plan, tracker.clone()));
     let start = Instant::now();
     let conns = match plan.streams {
         0 => Vec::new(),
-        _ => Conn::open_all(&plan.target, plan.conns.max(1)).await.map_err(refused)?,
+        _ => Conn::open_all(&plan.target, plan.conns.max(1)).await.map_err(into_io_error)?,
     };
     // Open all streams concurrently, like etcd's `benchmark` tool, to measure watch creation under contention.
     let mut opening = JoinSet::new();
@@ -255,7 +255,7 @@ async fn listen(
     }
     let (mut streams, mut all) = (JoinSet::new(), Vec::new());
     while let Some(opened) = opening.join_next().await {
-        let (call, conn, watchers) = opened?.map_err(refused)?;
+        let (call, conn, watchers) = opened?.map_err(into_io_error)?;
         all.push(watchers.clone());
         let listener = listener.clone();
         streams.spawn_local(async move { listener.receive(call, conn, &watchers).await });
@@ -263,12 +263,12 @@ async fn listen(
     // Ignore the send error. The receiver is gone only if the puts could not start, and then no events are expected.
     let _ = created.send((listener.creation.take(), start.elapsed()));
     tokio::select! {
-        () = wait_for_events(board, &all) => {}
-        () = listener.tell(seen) => {}
+        () = wait_for_events(tracker, &all) => {}
+        () = listener.report_progress(counter) => {}
     }
     streams.shutdown().await;
-    listener.events.borrow_mut().fail_many("event missing".to_owned(), board.missing(&all));
-    Ok(Heard { events: listener.events.take(), last: listener.last_event.get() })
+    listener.events.borrow_mut().fail_many("event missing".to_owned(), tracker.missing(&all));
+    Ok(WatchResult { events: listener.events.take(), last: listener.last_event.get() })
 }
 
 /// Returns an encoded request to watch `key` from `start_revision`. Zero means from now.
@@ -282,50 +282,50 @@ pub fn framed(create: pb::WatchCreateRequest) -> Bytes {
     frame(&pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
 }
 
-async fn put_all(plan: &Plan, conns: &[Conn], board: &Arc<Board>) -> io::Result<Samples> {
-    let mut alarm = Alarm::precise()?;
+async fn put_all(plan: &Plan, conns: &[Conn], tracker: &Arc<PutTracker>) -> io::Result<Samples> {
+    let mut timer = PreciseTimer::timerfd()?;
     let start = Instant::now();
     let pacer = Rc::new(Pacer::new(plan.pace, start));
-    let (issued, times) = (Rc::new(Cell::new(0)), Rc::new(RefCell::new(Samples::new(plan.sample))));
+    let (issued, latencies) = (Rc::new(Cell::new(0)), Rc::new(RefCell::new(Samples::new(plan.sample))));
     let mut workers = JoinSet::new();
     for id in 0..plan.put_clients.max(1) {
         let conn = conns[id % conns.len()].clone();
-        let (board, issued, times) = (board.clone(), issued.clone(), times.clone());
-        let job = Putter { board, issued, times, puts: plan.puts, value_size: plan.value_size };
-        workers.spawn_local(job.work(conn, pacer.clone()));
+        let (tracker, issued, latencies) = (tracker.clone(), issued.clone(), latencies.clone());
+        let putter = Putter { tracker, issued, latencies, puts: plan.puts, value_size: plan.value_size };
+        workers.spawn_local(putter.run(conn, pacer.clone()));
     }
     let end = plan.duration.map(|duration| start + duration);
-    let too_late = async {
+    let timed_out = async {
         match end {
-            Some(end) => tokio::time::sleep_until(end + PATIENCE).await,
+            Some(end) => tokio::time::sleep_until(end + DRAIN_TIMEOUT).await,
             None => std::future::pending().await,
         }
     };
     tokio::select! {
         biased;
-        () = pacer.tick(&mut alarm, end) => {}
+        () = pacer.tick(&mut timer, end) => {}
         () = async { while workers.join_next().await.is_some() {} } => {}
-        () = too_late => {}
+        () = timed_out => {}
     }
     let outstanding = workers.len() as u64;
     workers.shutdown().await;
-    let mut times = times.take();
-    times.fail_many("no response before the end of the run".to_owned(), outstanding);
-    Ok(times)
+    let mut latencies = latencies.take();
+    latencies.fail_many("no response before the end of the run".to_owned(), outstanding);
+    Ok(latencies)
 }
 
 /// A client that writes to the watched keys.
 struct Putter {
-    board: Arc<Board>,
+    tracker: Arc<PutTracker>,
     issued: Rc<Cell<u64>>,
-    times: Rc<RefCell<Samples>>,
+    latencies: Rc<RefCell<Samples>>,
     puts: Option<u64>,
     value_size: usize,
 }
 
 impl Putter {
-    async fn work(self, mut conn: Conn, pacer: Rc<Pacer>) {
-        while let Some(from) = pacer.turn().await {
+    async fn run(self, mut conn: Conn, pacer: Rc<Pacer>) {
+        while let Some(sent_at) = pacer.acquire().await {
             let number = self.issued.get();
             if self.puts.is_some_and(|puts| number >= puts) {
                 pacer.close();
@@ -333,16 +333,16 @@ impl Putter {
             }
             self.issued.set(number + 1);
             let framed = self.request(number);
-            self.board.note_sent(number, from);
-            let answer = conn.unary(Rpc::Put, framed).await;
-            match answer {
+            self.tracker.record_sent(number, sent_at);
+            let result = conn.unary(Rpc::Put, framed).await;
+            match result {
                 Ok(_) => {
-                    self.times.borrow_mut().add(from.elapsed());
-                    self.board.note_answer(number);
+                    self.latencies.borrow_mut().add(sent_at.elapsed());
+                    self.tracker.record_ack(number);
                 }
                 Err(failure) => {
-                    self.times.borrow_mut().fail(failure.to_string());
-                    if failure.is_lost() {
+                    self.latencies.borrow_mut().fail(failure.to_string());
+                    if failure.is_unreachable() {
                         return;
                     }
                 }
@@ -351,88 +351,88 @@ impl Putter {
     }
 
     fn request(&self, number: u64) -> Bytes {
-        let mut value = BytesMut::zeroed(self.value_size.max(NUMBER));
-        (&mut value[..NUMBER]).put_u64_le(number);
-        let key = self.board.keys[self.board.key_of(number)].clone();
+        let mut value = BytesMut::zeroed(self.value_size.max(SEQUENCE_BYTES));
+        (&mut value[..SEQUENCE_BYTES]).put_u64_le(number);
+        let key = self.tracker.keys[self.tracker.key_of(number)].clone();
         frame(&pb::PutRequest { key, value: value.freeze(), ..pb::PutRequest::default() })
     }
 }
 
 /// Waits until the watchers have received all expected events, or none arrives for `DRAIN_TIMEOUT`.
-async fn wait_for_events(board: &Board, all: &[Watchers]) {
-    while !board.all_sent.load(Ordering::Acquire) {
-        tokio::time::sleep(CHECK).await;
+async fn wait_for_events(tracker: &PutTracker, all: &[Watchers]) {
+    while !tracker.all_sent.load(Ordering::Acquire) {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let (mut missing, mut since) = (board.missing(all), Instant::now());
-    while missing > 0 && since.elapsed() < PATIENCE {
-        tokio::time::sleep(CHECK).await;
-        let left = board.missing(all);
-        if left < missing {
-            (missing, since) = (left, Instant::now());
+    let (mut missing, mut since) = (tracker.missing(all), Instant::now());
+    while missing > 0 && since.elapsed() < DRAIN_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let still_missing = tracker.missing(all);
+        if still_missing < missing {
+            (missing, since) = (still_missing, Instant::now());
         }
     }
 }
 
-impl Board {
-    fn new(plan: &Plan) -> Board {
-        let ledger = Ledger { sent: Vec::new(), of_key: vec![0; plan.keys.len()] };
-        Board { keys: plan.keys.clone(), ledger: Mutex::new(ledger), all_sent: AtomicBool::new(false) }
+impl PutTracker {
+    fn new(plan: &Plan) -> PutTracker {
+        let log = PutLog { sent: Vec::new(), applied_per_key: vec![0; plan.keys.len()] };
+        PutTracker { keys: plan.keys.clone(), log: Mutex::new(log), all_sent: AtomicBool::new(false) }
     }
 
-    fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_log(&self) -> MutexGuard<'_, PutLog> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn key_of(&self, number: u64) -> usize {
         (number % self.keys.len().max(1) as u64) as usize
     }
 
-    fn note_sent(&self, number: u64, from: Instant) {
-        let mut ledger = self.ledger();
-        let place = number as usize;
-        if ledger.sent.len() <= place {
-            ledger.sent.resize(place + 1, None);
+    fn record_sent(&self, number: u64, sent_at: Instant) {
+        let mut log = self.lock_log();
+        let index = number as usize;
+        if log.sent.len() <= index {
+            log.sent.resize(index + 1, None);
         }
-        ledger.sent[place] = Some(Sent { from, answered: None, counted: false });
+        log.sent[index] = Some(PutRecord { sent_at, acked_at: None, counted: false });
     }
 
-    fn note_answer(&self, number: u64) {
-        let mut ledger = self.ledger();
-        ledger.owed(number, self.key_of(number));
-        if let Some(Some(sent)) = ledger.sent.get_mut(number as usize) {
-            sent.answered = Some(Instant::now());
+    fn record_ack(&self, number: u64) {
+        let mut log = self.lock_log();
+        log.mark_applied(number, self.key_of(number));
+        if let Some(Some(sent)) = log.sent.get_mut(number as usize) {
+            sent.acked_at = Some(Instant::now());
         }
     }
 
     /// Returns the number of expected events that the watchers have not received.
     fn missing(&self, all: &[Watchers]) -> u64 {
-        let ledger = self.ledger();
-        let missing = |watcher: &Watcher| ledger.of_key[watcher.key].saturating_sub(watcher.seen);
+        let log = self.lock_log();
+        let missing = |watcher: &Watcher| log.applied_per_key[watcher.key].saturating_sub(watcher.seen);
         all.iter().map(|watchers| watchers.borrow().iter().map(missing).sum::<u64>()).sum()
     }
 }
 
-impl Ledger {
+impl PutLog {
     /// Marks put `number` as applied, so that all watchers of its key expect an event. Either the response or an event proves this, because a response can be lost with its connection.
-    fn owed(&mut self, number: u64, key: usize) -> Option<Sent> {
+    fn mark_applied(&mut self, number: u64, key: usize) -> Option<PutRecord> {
         let sent = self.sent.get_mut(number as usize)?.as_mut()?;
-        self.of_key[key] += u64::from(!sent.counted);
+        self.applied_per_key[key] += u64::from(!sent.counted);
         sent.counted = true;
         Some(*sent)
     }
 }
 
 impl Listener {
-    fn new(plan: &Plan, board: Arc<Board>) -> Listener {
+    fn new(plan: &Plan, tracker: Arc<PutTracker>) -> Listener {
         Listener {
-            board,
+            tracker,
             watchers_per_stream: plan.watchers_per_stream,
             prev_kv: plan.prev_kv,
             origin: plan.origin,
             creation: RefCell::new(Samples::new(plan.sample)),
             events: RefCell::new(Samples::new(plan.sample)),
             last_event: Cell::new(None),
-            known: RefCell::new(vec![None; KNOWN]),
+            put_cache: RefCell::new(vec![None; PUT_CACHE_SIZE]),
         }
     }
 
@@ -440,32 +440,32 @@ impl Listener {
     async fn open(&self, number: usize, mut conn: Conn) -> Result<(Duplex, Conn, Watchers), Failure> {
         let mut call = conn.stream(Rpc::Watch).await?;
         let mut watchers = Vec::new();
-        for place in 0..self.watchers_per_stream {
-            let key = (number * self.watchers_per_stream + place) % self.board.keys.len().max(1);
+        for index in 0..self.watchers_per_stream {
+            let key = (number * self.watchers_per_stream + index) % self.tracker.keys.len().max(1);
             let start = Instant::now();
-            call.sender.send(create(&self.board.keys[key], place as i64 + 1, 0, self.prev_kv))?;
-            let answer = call.receiver.next().await?.ok_or_else(malformed)?;
-            let seen = skim::watch(&answer, |_, _| {}).ok_or_else(malformed)?;
-            if !seen.created || seen.canceled {
-                let why = String::from_utf8_lossy(seen.cancel_reason);
-                return Err(Failure::Wrong(format!("watcher not created: {why}")));
+            call.sender.send(create(&self.tracker.keys[key], index as i64 + 1, 0, self.prev_kv))?;
+            let message = call.receiver.next().await?.ok_or_else(malformed)?;
+            let summary = skim::watch(&message, |_, _| {}).ok_or_else(malformed)?;
+            if !summary.created || summary.canceled {
+                let reason = String::from_utf8_lossy(summary.cancel_reason);
+                return Err(Failure::InvalidResponse(format!("watcher not created: {reason}")));
             }
             self.creation.borrow_mut().add(start.elapsed());
-            watchers.push(Watcher { key, last_revision: seen.revision, seen: 0 });
+            watchers.push(Watcher { key, last_revision: summary.revision, seen: 0 });
         }
         Ok((call, conn, Rc::new(RefCell::new(watchers))))
     }
 
     /// Reads a stream's events until the run ends, reopening the stream after an outage.
     async fn receive(&self, call: Duplex, mut conn: Conn, watchers: &Watchers) {
-        let mut ended = self.read_stream(call, watchers).await;
-        while ended.is_outage() {
-            ended = match self.reopen(&mut conn, watchers).await {
+        let mut error = self.read_stream(call, watchers).await;
+        while error.is_outage() {
+            error = match self.reopen(&mut conn, watchers).await {
                 Ok(call) => self.read_stream(call, watchers).await,
                 Err(failure) => failure,
             };
         }
-        self.fail(ended.to_string());
+        self.fail(error.to_string());
     }
 
     /// Reads events until the stream fails or ends, and returns the reason.
@@ -474,11 +474,11 @@ impl Listener {
             Ok(messages) => messages,
             Err(failure) => return failure,
         };
-        let mut response = Response::default();
-        let ended = loop {
+        let mut response = PartialResponse::default();
+        let error = loop {
             let part = match messages.next_part().await {
                 Ok(Some(part)) => part,
-                Ok(None) => break Failure::Wrong("the watch stream ended".to_owned()),
+                Ok(None) => break Failure::InvalidResponse("the watch stream ended".to_owned()),
                 Err(failure) => break failure,
             };
             if let Err(failure) = self.read(&part.fields, &mut response, &mut watchers.borrow_mut()) {
@@ -490,27 +490,27 @@ impl Listener {
         };
         // Count the events of an incomplete response too, because the watchers resume after them.
         self.deliver(&mut response);
-        ended
+        error
     }
 
     /// Opens a new stream and resumes each watcher after its last event.
     async fn reopen(&self, conn: &mut Conn, watchers: &Watchers) -> Result<Duplex, Failure> {
-        tokio::time::sleep(REOPEN).await;
+        tokio::time::sleep(REOPEN_DELAY).await;
         // Log in again, because a restarted server may no longer accept the token.
         conn.log_in().await?;
         let mut call = conn.stream(Rpc::Watch).await?;
-        for (place, watcher) in watchers.borrow().iter().enumerate() {
-            let key = &self.board.keys[watcher.key];
-            call.sender.send(create(key, place as i64 + 1, watcher.last_revision + 1, self.prev_kv))?;
+        for (index, watcher) in watchers.borrow().iter().enumerate() {
+            let key = &self.tracker.keys[watcher.key];
+            call.sender.send(create(key, index as i64 + 1, watcher.last_revision + 1, self.prev_kv))?;
         }
         Ok(call)
     }
 
     /// Periodically stores the number of received events in `counter`. Never returns.
-    async fn tell(&self, seen: &AtomicU64) {
+    async fn report_progress(&self, counter: &AtomicU64) {
         loop {
-            seen.store(self.events.borrow().len(), Ordering::Relaxed);
-            tokio::time::sleep(LOOK).await;
+            counter.store(self.events.borrow().len(), Ordering::Relaxed);
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
     }
 
@@ -519,29 +519,29 @@ impl Listener {
     }
 
     /// Parses and validates the next protobuf fields of a watch response.
-    fn read(&self, fields: &[u8], response: &mut Response, watchers: &mut [Watcher]) -> Result<(), Failure> {
+    fn read(&self, fields: &[u8], response: &mut PartialResponse, watchers: &mut [Watcher]) -> Result<(), Failure> {
         let mut checked = Ok(());
-        let seen = skim::watch(fields, |seen, pair| {
-            let place = usize::try_from(seen.watch_id.max(response.watch_id) - 1).ok();
-            let sent = match place.and_then(|place| watchers.get_mut(place)) {
-                Some(watcher) => self.event(watcher, &pair),
-                None => Err(Failure::Wrong("event for an unknown watch ID".to_owned())),
+        let summary = skim::watch(fields, |summary, pair| {
+            let index = usize::try_from(summary.watch_id.max(response.watch_id) - 1).ok();
+            let sent = match index.and_then(|index| watchers.get_mut(index)) {
+                Some(watcher) => self.check_event(watcher, &pair),
+                None => Err(Failure::InvalidResponse("event for an unknown watch ID".to_owned())),
             };
             match sent {
                 Ok(from) => response.origins.push(from),
                 Err(failure) => checked = Err(failure),
             }
         });
-        let seen = seen.ok_or_else(malformed)?;
-        response.watch_id = seen.watch_id.max(response.watch_id);
-        if seen.canceled {
-            return Err(Failure::Wrong(format!("watch canceled: {}", String::from_utf8_lossy(seen.cancel_reason))));
+        let summary = summary.ok_or_else(malformed)?;
+        response.watch_id = summary.watch_id.max(response.watch_id);
+        if summary.canceled {
+            return Err(Failure::InvalidResponse(format!("watch canceled: {}", String::from_utf8_lossy(summary.cancel_reason))));
         }
         checked
     }
 
     /// Records event latencies once a response is complete, because a real client sees no event before then.
-    fn deliver(&self, response: &mut Response) {
+    fn deliver(&self, response: &mut PartialResponse) {
         response.watch_id = 0;
         if response.origins.is_empty() {
             return;
@@ -554,39 +554,39 @@ impl Listener {
     }
 
     /// Validates an event and returns the instant to measure its latency from, or `None` if that is a put response that has not arrived yet.
-    fn event(&self, watcher: &mut Watcher, pair: &skim::Pair<'_>) -> Result<Option<Instant>, Failure> {
-        if pair.key != self.board.keys[watcher.key] {
-            return Err(Failure::Wrong("event for a key that the watcher does not watch".to_owned()));
+    fn check_event(&self, watcher: &mut Watcher, pair: &skim::Pair<'_>) -> Result<Option<Instant>, Failure> {
+        if pair.key != self.tracker.keys[watcher.key] {
+            return Err(Failure::InvalidResponse("event for a key that the watcher does not watch".to_owned()));
         }
         if pair.mod_revision <= watcher.last_revision {
-            return Err(Failure::Wrong("event out of revision order".to_owned()));
+            return Err(Failure::InvalidResponse("event out of revision order".to_owned()));
         }
         watcher.last_revision = pair.mod_revision;
         watcher.seen += 1;
-        let number = pair.value.first_chunk::<NUMBER>().map(|bytes| u64::from_le_bytes(*bytes));
-        let sent = number.and_then(|number| self.sent(number, watcher.key));
-        let sent = sent.ok_or_else(|| Failure::Wrong("event does not match any put that was sent".to_owned()))?;
+        let number = pair.value.first_chunk::<SEQUENCE_BYTES>().map(|bytes| u64::from_le_bytes(*bytes));
+        let sent = number.and_then(|number| self.lookup_put(number, watcher.key));
+        let sent = sent.ok_or_else(|| Failure::InvalidResponse("event does not match any put that was sent".to_owned()))?;
         Ok(match self.origin {
-            Origin::Sent => Some(sent.from),
-            Origin::Answered => sent.answered,
+            LatencyOrigin::Sent => Some(sent.sent_at),
+            LatencyOrigin::Acknowledged => sent.acked_at,
         })
     }
 
     /// Looks up the put that caused an event. Uses a cache to avoid the shared lock, because puts need it and this low-priority thread may be descheduled while holding it.
-    fn sent(&self, number: u64, key: usize) -> Option<Sent> {
-        let place = &mut self.known.borrow_mut()[number as usize % KNOWN];
-        let will_do = |sent: &Sent| self.origin == Origin::Sent || sent.answered.is_some();
-        if place.is_none_or(|(known, sent)| known != number || !will_do(&sent)) {
-            *place = self.board.ledger().owed(number, key).map(|sent| (number, sent));
+    fn lookup_put(&self, number: u64, key: usize) -> Option<PutRecord> {
+        let slot = &mut self.put_cache.borrow_mut()[number as usize % PUT_CACHE_SIZE];
+        let is_usable = |sent: &PutRecord| self.origin == LatencyOrigin::Sent || sent.acked_at.is_some();
+        if slot.is_none_or(|(cached_number, sent)| cached_number != number || !is_usable(&sent)) {
+            *slot = self.tracker.lock_log().mark_applied(number, key).map(|sent| (number, sent));
         }
-        place.map(|(_, sent)| sent)
+        slot.map(|(_, sent)| sent)
     }
 }
 
 /// Removes duplicates from `keys`, preserving their order.
 pub fn distinct(keys: Vec<Bytes>) -> Vec<Bytes> {
-    let mut places = BTreeMap::new();
-    keys.into_iter().filter(|key| places.insert(key.clone(), ()).is_none()).collect()
+    let mut seen_keys = BTreeMap::new();
+    keys.into_iter().filter(|key| seen_keys.insert(key.clone(), ()).is_none()).collect()
 }
 
 #[cfg(test)]
@@ -594,17 +594,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_add_up_without_what_the_servers_used_between_them() {
+    fn merge_excludes_server_cpu_between_rounds() {
         let round = |from_ms, until_ms| {
             let usage = |ms| Usage { cpu: Duration::from_millis(ms), rss_anon: ms, vm_rss: 0, vm_hwm: 0 };
             let mut events = Samples::default();
-            events.add(CHECK);
-            Outcome { events, took: LOOK, servers: Some([usage(from_ms), usage(until_ms)]), ..Outcome::default() }
+            events.add(POLL_INTERVAL);
+            Outcome { events, took: PROGRESS_INTERVAL, servers: Some([usage(from_ms), usage(until_ms)]), ..Outcome::default() }
         };
         let mut all = round(10, 30);
         all.merge(round(100, 150));
         let [before, after] = all.servers.unwrap();
         assert_eq!(((after.cpu - before.cpu).as_millis(), after.rss_anon), (70, 150));
-        assert_eq!((all.events.len(), all.took), (2, 2 * LOOK));
+        assert_eq!((all.events.len(), all.took), (2, 2 * PROGRESS_INTERVAL));
     }
 }

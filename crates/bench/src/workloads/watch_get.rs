@@ -2,12 +2,12 @@
 
 use crate::conn::Conn;
 use crate::procs::{self, Usage};
-use crate::runner::{Outcome, refused, runtime};
+use crate::runner::{Outcome, into_io_error, runtime};
 use crate::samples::Samples;
 use crate::skim;
 use crate::wire::{Failure, Rpc, Target, frame};
 use crate::workloads::kv::malformed;
-use crate::workloads::watch::{REOPEN, create};
+use crate::workloads::watch::{REOPEN_DELAY, create};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use std::io;
@@ -36,66 +36,66 @@ pub struct WatchGet {
 }
 
 /// Measures gets until all watchers have received their events. Stores the number of completed gets in `counter`.
-pub fn run(work: &WatchGet, seen: &AtomicU64) -> io::Result<Outcome> {
+pub fn run(workload: &WatchGet, counter: &AtomicU64) -> io::Result<Outcome> {
     let runtime = runtime()?;
     let local = LocalSet::new();
-    runtime.block_on(local.run_until(measure(work, seen)))
+    runtime.block_on(local.run_until(measure(workload, counter)))
 }
 
-async fn measure(work: &WatchGet, seen: &AtomicU64) -> io::Result<Outcome> {
-    let conns = Conn::open_all(&work.target, work.conns.max(1)).await.map_err(refused)?;
-    let gets = Conn::open(&work.target).await.map_err(refused)?;
+async fn measure(workload: &WatchGet, counter: &AtomicU64) -> io::Result<Outcome> {
+    let conns = Conn::open_all(&workload.target, workload.conns.max(1)).await.map_err(into_io_error)?;
+    let gets = Conn::open(&workload.target).await.map_err(into_io_error)?;
     let mut streams = JoinSet::new();
-    let before = Usage::of_all(&work.servers).ok();
+    let before = Usage::of_all(&workload.servers).ok();
     let (cpu, start) = (procs::own_cpu(), Instant::now());
-    for number in 0..work.streams {
-        let watchers = work.watchers / work.streams + usize::from(number < work.watchers % work.streams);
+    for number in 0..workload.streams {
+        let watchers = workload.watchers / workload.streams + usize::from(number < workload.watchers % workload.streams);
         let conn = conns[number % conns.len()].clone();
-        streams.spawn_local(catch_up(conn, watchers, work.events, work.first_revision));
+        streams.spawn_local(catch_up(conn, watchers, workload.events, workload.first_revision));
     }
-    let mut samples = Samples::new(work.sample);
+    let mut samples = Samples::new(workload.sample);
     let all = async {
-        while let Some(ended) = streams.join_next().await {
-            ended.unwrap_or_else(|error| Err(Failure::Transport(error.to_string())))?;
+        while let Some(joined) = streams.join_next().await {
+            joined.unwrap_or_else(|error| Err(Failure::Transport(error.to_string())))?;
         }
         Ok::<(), Failure>(())
     };
     tokio::select! {
-        outcome = all => outcome.map_err(refused)?,
-        failure = get(gets, &mut samples, seen) => return Err(refused(failure)),
+        outcome = all => outcome.map_err(into_io_error)?,
+        failure = get(gets, &mut samples, counter) => return Err(into_io_error(failure)),
     }
     let (elapsed, own_cpu) = (start.elapsed(), procs::own_cpu().saturating_sub(cpu));
-    let servers = Usage::since(before, &work.servers);
-    Ok(Outcome { lanes: vec![samples], elapsed, own_cpu, servers })
+    let servers = Usage::since(before, &workload.servers);
+    Ok(Outcome { series: vec![samples], elapsed, own_cpu, servers })
 }
 
 /// Reads one key repeatedly. Returns only when no endpoint is reachable.
-async fn get(mut conn: Conn, samples: &mut Samples, seen: &AtomicU64) -> Failure {
+async fn get(mut conn: Conn, samples: &mut Samples, counter: &AtomicU64) -> Failure {
     let get = frame(&pb::RangeRequest { key: "abc".into(), serializable: true, ..pb::RangeRequest::default() });
     loop {
         let start = Instant::now();
         match conn.unary(Rpc::Range, get.clone()).await {
             Ok(_) => samples.add(start.elapsed()),
-            Err(failure) if failure.is_lost() => return failure,
+            Err(failure) if failure.is_unreachable() => return failure,
             Err(failure) => samples.fail(failure.to_string()),
         }
-        seen.store(samples.len(), Ordering::Relaxed);
+        counter.store(samples.len(), Ordering::Relaxed);
     }
 }
 
 async fn catch_up(mut conn: Conn, watchers: usize, events: u64, first_revision: i64) -> Result<(), Failure> {
     loop {
-        match read_past(&mut conn, watchers, events, first_revision).await {
+        match replay_history(&mut conn, watchers, events, first_revision).await {
             // Restart from the first revision, because progress is not tracked per watcher.
-            Err(failure) if failure.is_outage() => tokio::time::sleep(REOPEN).await,
-            done => return done,
+            Err(failure) if failure.is_outage() => tokio::time::sleep(REOPEN_DELAY).await,
+            result => return result,
         }
         // Ignore login errors, because the next attempt reports them.
         let _ = conn.log_in().await;
     }
 }
 
-async fn read_past(conn: &mut Conn, watchers: usize, events: u64, first_revision: i64) -> Result<(), Failure> {
+async fn replay_history(conn: &mut Conn, watchers: usize, events: u64, first_revision: i64) -> Result<(), Failure> {
     let mut call = conn.stream(Rpc::Watch).await?;
     let key = Bytes::from_static(KEY.as_bytes());
     for watcher in 0..watchers {
@@ -103,13 +103,13 @@ async fn read_past(conn: &mut Conn, watchers: usize, events: u64, first_revision
     }
     let mut missing = watchers as u64 * events;
     while missing > 0 {
-        let answer = call.receiver.next().await?.ok_or_else(malformed)?;
-        let mut here = 0;
-        let seen = skim::watch(&answer, |_, _| here += 1).ok_or_else(malformed)?;
-        if seen.canceled {
-            return Err(Failure::Wrong(format!("watch canceled: {}", String::from_utf8_lossy(seen.cancel_reason))));
+        let response = call.receiver.next().await?.ok_or_else(malformed)?;
+        let mut received = 0;
+        let summary = skim::watch(&response, |_, _| received += 1).ok_or_else(malformed)?;
+        if summary.canceled {
+            return Err(Failure::InvalidResponse(format!("watch canceled: {}", String::from_utf8_lossy(summary.cancel_reason))));
         }
-        missing = missing.saturating_sub(here);
+        missing = missing.saturating_sub(received);
     }
     Ok(())
 }

@@ -16,7 +16,7 @@
 //!
 //! These clientv3 bugs are not reproduced: caching a value after a write with an unknown outcome, losing a key's lease, never releasing a key that was reacquired, and looping forever in a transaction on a key that the client itself owns.
 
-mod owned;
+mod cache;
 mod session;
 mod txn;
 
@@ -24,13 +24,13 @@ use crate::call::Client;
 use crate::error::Error;
 use crate::recipes::wait_for_deletion;
 use api::pb::etcdserverpb as pb;
-use api::recipes::{self, created_before, created_is, op, prefix_end};
+use api::recipes::{self, created_before, created_at, op, prefix_end};
 use bytes::Bytes;
-pub use owned::Limits;
-use owned::{Known, Leaving, Owned, ReadTicket, WriteTicket};
+pub use cache::Limits;
+use cache::{CachedValue, Release, Cache, PendingRead, PendingWrite};
 use parking_lot::Mutex;
 use pb::request_op::Request as Op;
-use pb::response_op::Response as Done;
+use pb::response_op::Response as OpResponse;
 use session::Session;
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -49,12 +49,12 @@ impl Default for Limits {
 
 /// Maps between keys and leasing keys. A leasing key is the key with the leasing prefix inserted after the namespace.
 #[derive(Debug)]
-struct Names {
+struct KeyMapper {
     namespace: Bytes,
     prefix: Bytes,
 }
 
-impl Names {
+impl KeyMapper {
     fn leasing_key(&self, key: &[u8]) -> Bytes {
         let rest = key.strip_prefix(&*self.namespace).unwrap_or(key);
         [&self.namespace, &self.prefix, rest].concat().into()
@@ -74,8 +74,8 @@ impl Names {
 
     /// Returns the range of leasing keys that corresponds to a key range.
     fn range(&self, key: &[u8], end: &[u8]) -> (Bytes, Bytes) {
-        let is_of_namespace = end != b"\0" && end.starts_with(&self.namespace);
-        let end = if is_of_namespace { self.leasing_key(end) } else { self.all().1 };
+        let is_in_namespace = end != b"\0" && end.starts_with(&self.namespace);
+        let end = if is_in_namespace { self.leasing_key(end) } else { self.all().1 };
         (self.leasing_key(key), end)
     }
 }
@@ -83,14 +83,14 @@ impl Names {
 #[derive(Debug)]
 struct Shared {
     client: Client,
-    names: Names,
+    mapper: KeyMapper,
     /// TTL of the session lease, in seconds.
     ttl: i64,
-    owned: Mutex<Owned>,
+    cache: Mutex<Cache>,
     /// The current session, or `None` while a new one is being created.
     session: Mutex<Option<Session>>,
     /// Notified when a request finds that the session lease is gone before the next renewal does.
-    lost: Notify,
+    lease_lost: Notify,
 }
 
 /// A client that serves reads of the keys it owns from a local cache. Clones share the cache. After the last clone is dropped, the keys stay owned until the lease expires. [`Leasing::close`] releases them immediately.
@@ -144,21 +144,21 @@ impl Leasing {
         ttl: i64,
         limits: Limits,
     ) -> Result<Leasing, Error> {
-        let names = Names { namespace: namespace.into(), prefix: prefix.into() };
-        let owned = Mutex::new(Owned::new(limits));
+        let mapper = KeyMapper { namespace: namespace.into(), prefix: prefix.into() };
+        let cache = Mutex::new(Cache::new(limits));
         // The background task must outlive the caller's deadline.
         let background = client.without_deadline();
         let shared =
-            Arc::new(Shared { client: background, names, ttl, owned, session: Mutex::new(None), lost: Notify::new() });
+            Arc::new(Shared { client: background, mapper, ttl, cache, session: Mutex::new(None), lease_lost: Notify::new() });
         let first = session::open(&shared).await?;
         *shared.session.lock() = Some(first.0);
-        let task = tokio::spawn(session::keep(shared.clone(), first));
+        let task = tokio::spawn(session::maintain(shared.clone(), first));
         let background = Arc::new(Background(task.abort_handle()));
         Ok(Leasing { shared, client: client.clone(), _background: background })
     }
 
     /// Returns a handle that shares the cache but sends requests through `client`, which may have another deadline or user. Another user's writes invalidate the cache, but that user's reads go to the server, which checks permissions.
-    pub fn with(&self, client: Client) -> Leasing {
+    pub fn with_client(&self, client: Client) -> Leasing {
         Leasing { client, ..self.clone() }
     }
 
@@ -168,7 +168,7 @@ impl Leasing {
     /// Fails if the lease cannot be revoked. The keys are then released when it expires.
     pub async fn close(self) -> Result<(), Error> {
         self._background.0.abort();
-        self.shared.owned.lock().clear();
+        self.shared.cache.lock().clear();
         let session = self.shared.session.lock().take();
         match session {
             Some(session) => self.client.lease_revoke(pb::LeaseRevokeRequest { id: session.lease }).await.map(drop),
@@ -181,95 +181,95 @@ impl Leasing {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        if !is_kept(&request) || !self.is_own() {
+        if !is_cacheable(&request) || !self.is_session_user() {
             return self.client.range(request).await;
         }
-        if let Some(known) = self.known(&request.key) {
-            return Ok(answer(&known, &request));
+        if let Some(cached) = self.get_cached(&request.key) {
+            return Ok(cached_response(&cached, &request));
         }
         if request.serializable {
             return self.client.range(request).await;
         }
         match self.acquire(&request.key).await? {
-            Some(known) => Ok(answer(&known, &request)),
+            Some(cached) => Ok(cached_response(&cached, &request)),
             None => self.client.range(request).await,
         }
     }
 
-    fn known(&self, key: &Bytes) -> Option<Known> {
+    fn get_cached(&self, key: &Bytes) -> Option<CachedValue> {
         // Check the lease while holding the cache lock, because an ending session drops its lease first and clears the cache afterward.
-        let mut owned = self.shared.owned.lock();
+        let mut cache = self.shared.cache.lock();
         self.own_lease()?;
-        owned.known(key).cloned()
+        cache.get(key).cloned()
     }
 
     /// Returns whether this handle authenticates as the user that created the session.
-    fn is_own(&self) -> bool {
+    fn is_session_user(&self) -> bool {
         self.client.is_same_user(&self.shared.client)
     }
 
     fn own_lease(&self) -> Option<i64> {
-        self.lease().filter(|_| self.is_own())
+        self.lease().filter(|_| self.is_session_user())
     }
 
     /// Returns the ID of the session lease, unless the lease may have expired.
     fn lease(&self) -> Option<i64> {
         let session = *self.shared.session.lock();
-        session.filter(|session| Instant::now() < session.lives_until).map(|session| session.lease)
+        session.filter(|session| Instant::now() < session.valid_until).map(|session| session.lease)
     }
 
     /// Reads a key and takes ownership if it has no owner. Returns `None` if the client may not acquire the key now.
-    async fn acquire(&self, key: &Bytes) -> Result<Option<Known>, Error> {
-        let Some(ticket) = self.shared.owned.lock().begin_read(key, Instant::now()) else { return Ok(None) };
-        let reading = Reading { leasing: self, ticket: Some(ticket) };
+    async fn acquire(&self, key: &Bytes) -> Result<Option<CachedValue>, Error> {
+        let Some(pending) = self.shared.cache.lock().begin_read(key, Instant::now()) else { return Ok(None) };
+        let reading = ReadGuard { leasing: self, pending: Some(pending) };
         let outcome = match self.lease() {
-            Some(lease) => self.ask_to_own(key, lease).await,
+            Some(lease) => self.send_acquire(key, lease).await,
             None => Ok(None),
         };
-        let (known, is_ours) = match outcome {
-            Ok(Some((known, is_ours))) => (Ok(Some(known)), is_ours),
+        let (cached, is_ours) = match outcome {
+            Ok(Some((cached, is_ours))) => (Ok(Some(cached)), is_ours),
             Ok(None) => (Ok(None), false),
             Err(e) if e.is(&api::Error::LeaseNotFound) => {
-                self.shared.lost.notify_waiters();
+                self.shared.lease_lost.notify_waiters();
                 (Ok(None), false)
             }
             Err(e) => (Err(e), false),
         };
-        let kept = known.as_ref().ok().and_then(Clone::clone).filter(|_| is_ours && self.lease().is_some());
-        reading.end(kept);
-        known
+        let cacheable = cached.as_ref().ok().and_then(Clone::clone).filter(|_| is_ours && self.lease().is_some());
+        reading.end(cacheable);
+        cached
     }
 
     /// Reads a key and creates its leasing key if there is none. Also returns whether this client owns the key. The transaction is safe to resend, because a retry recognizes the client's own leasing key.
-    async fn ask_to_own(&self, key: &Bytes, lease: i64) -> Result<Option<(Known, bool)>, Error> {
-        let leasing_key = self.shared.names.leasing_key(key);
+    async fn send_acquire(&self, key: &Bytes, lease: i64) -> Result<Option<(CachedValue, bool)>, Error> {
+        let leasing_key = self.shared.mapper.leasing_key(key);
         let get = |key: Bytes| op(Op::RequestRange(pb::RangeRequest { key, ..Default::default() }));
         let put = pb::PutRequest { key: leasing_key.clone(), lease, ..Default::default() };
         let request = pb::TxnRequest {
-            compare: vec![created_is(&leasing_key, 0), recipes::is_without_lease(key)],
+            compare: vec![created_at(&leasing_key, 0), recipes::has_no_lease(key)],
             success: vec![get(key.clone()), op(Op::RequestPut(put))],
             failure: vec![get(key.clone()), get(leasing_key)],
         };
-        let done = self.client.repeatable_txn(request).await?;
-        let succeeded = done.succeeded;
-        let header = done.header.unwrap_or_default();
-        let mut ranges = done.responses.into_iter().filter_map(|response| match response.response {
-            Some(Done::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
+        let result = self.client.repeatable_txn(request).await?;
+        let succeeded = result.succeeded;
+        let header = result.header.unwrap_or_default();
+        let mut ranges = result.responses.into_iter().filter_map(|response| match response.response {
+            Some(OpResponse::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
             _ => None,
         });
         let Some(kv) = ranges.next() else { return Ok(None) };
         // A leasing key marked `REVOKE` no longer counts as owned.
         let mut is_ours = || ranges.next().flatten().is_some_and(|kv| kv.lease == lease && kv.value.is_empty());
         let is_ours = succeeded || is_ours();
-        Ok(Some((Known { header, kv }, is_ours)))
+        Ok(Some((CachedValue { header, kv }, is_ours)))
     }
 
     /// Releases keys in background tasks. If the runtime is gone, lease expiry releases them instead.
-    fn give_back(&self, all: Vec<Leaving>) {
+    fn spawn_releases(&self, releases: Vec<Release>) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        for leaving in all {
+        for release in releases {
             let shared = Arc::clone(&self.shared);
-            runtime.spawn(async move { session::give_back(&shared, &leaving).await });
+            runtime.spawn(async move { session::release_key(&shared, &release).await });
         }
     }
 
@@ -279,9 +279,9 @@ impl Leasing {
     /// Fails if the server returns an error or the deadline expires, possibly while waiting for another owner to release the key.
     pub async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
         let key = request.key.clone();
-        let (header, done) = self.write_one(&key, Op::RequestPut(request)).await?;
-        match done {
-            Some(Done::ResponsePut(put)) => Ok(pb::PutResponse { header, ..put }),
+        let (header, result) = self.write_one(&key, Op::RequestPut(request)).await?;
+        match result {
+            Some(OpResponse::ResponsePut(put)) => Ok(pb::PutResponse { header, ..put }),
             _ => Err(unexpected()),
         }
     }
@@ -293,18 +293,18 @@ impl Leasing {
     pub async fn delete_range(&self, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error> {
         let key = request.key.clone();
         let range = (key.clone(), request.range_end.clone());
-        let is_one = range.1.is_empty();
+        let is_single_key = range.1.is_empty();
         let request = Op::RequestDeleteRange(request);
-        let (header, done) = match is_one {
+        let (header, result) = match is_single_key {
             true => self.write_one(&key, request).await?,
             false => {
-                let written = txn::Written { keys: Vec::new(), ranges: vec![range] };
+                let written = txn::WriteSet { keys: Vec::new(), ranges: vec![range] };
                 let (header, mut responses) = self.write(&written, vec![op(request)], None).await?;
                 (header, responses.drain(..).next().and_then(|response| response.response))
             }
         };
-        match done {
-            Some(Done::ResponseDeleteRange(delete)) => Ok(pb::DeleteRangeResponse { header, ..delete }),
+        match result {
+            Some(OpResponse::ResponseDeleteRange(delete)) => Ok(pb::DeleteRangeResponse { header, ..delete }),
             _ => Err(unexpected()),
         }
     }
@@ -318,87 +318,87 @@ impl Leasing {
     }
 
     /// Writes one key and reads it back in the same transaction, so that the cached value matches the store.
-    async fn write_one(&self, key: &Bytes, request: Op) -> Result<(Option<pb::ResponseHeader>, Option<Done>), Error> {
-        let written = txn::Written { keys: vec![key.clone()], ranges: Vec::new() };
+    async fn write_one(&self, key: &Bytes, request: Op) -> Result<(Option<pb::ResponseHeader>, Option<OpResponse>), Error> {
+        let written = txn::WriteSet { keys: vec![key.clone()], ranges: Vec::new() };
         let mut requests = vec![op(request)];
         // Skip the read for other users, because they may have only write permission.
-        let reads = Some(key).filter(|_| self.is_own());
-        if reads.is_some() {
+        let read_key = Some(key).filter(|_| self.is_session_user());
+        if read_key.is_some() {
             requests.push(op(Op::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() })));
         }
-        let (header, mut responses) = self.write(&written, requests, reads).await?;
+        let (header, mut responses) = self.write(&written, requests, read_key).await?;
         Ok((header, responses.drain(..).next().and_then(|response| response.response)))
     }
 
     /// Marks a leasing key as `REVOKE` and waits until it is deleted.
-    async fn ask_back(&self, key: &Bytes, created: i64) -> Result<(), Error> {
+    async fn revoke(&self, key: &Bytes, created: i64) -> Result<(), Error> {
         let put = pb::PutRequest { key: key.clone(), value: REVOKE.into(), ignore_lease: true, ..Default::default() };
         let request = pb::TxnRequest {
-            compare: vec![created_is(key, created)],
+            compare: vec![created_at(key, created)],
             success: vec![op(Op::RequestPut(put))],
             failure: Vec::new(),
         };
         // The request is idempotent, so it is safe to resend.
-        let done = self.client.repeatable_txn(request).await?;
-        if !done.succeeded {
+        let result = self.client.repeatable_txn(request).await?;
+        if !result.succeeded {
             return Ok(());
         }
-        let from = done.header.map_or(0, |header| header.revision) + 1;
+        let from = result.header.map_or(0, |header| header.revision) + 1;
         let gone = wait_for_deletion(&self.client, key.clone(), from);
-        self.client.in_time(gone).await
+        self.client.until_deadline(gone).await
     }
 
     /// Returns a comparison that holds if `key` has no owner, or is still owned by this client.
     fn guard(&self, key: &Bytes) -> pb::Compare {
-        let revision = self.shared.owned.lock().revision(key);
-        created_before(&self.shared.names.leasing_key(key), revision + 1)
+        let revision = self.shared.cache.lock().revision(key);
+        created_before(&self.shared.mapper.leasing_key(key), revision + 1)
     }
 }
 
 /// Guard that ends a pending read in the cache, even if the caller drops the future.
-struct Reading<'a> {
+struct ReadGuard<'a> {
     leasing: &'a Leasing,
-    ticket: Option<ReadTicket>,
+    pending: Option<PendingRead>,
 }
 
-impl Reading<'_> {
-    fn end(mut self, known: Option<Known>) {
-        self.finish(known);
+impl ReadGuard<'_> {
+    fn end(mut self, cached: Option<CachedValue>) {
+        self.finish(cached);
     }
 
-    fn finish(&mut self, known: Option<Known>) {
-        let Some(ticket) = self.ticket.take() else { return };
-        let leaving = self.leasing.shared.owned.lock().end_read(ticket, known);
-        self.leasing.give_back(leaving);
+    fn finish(&mut self, cached: Option<CachedValue>) {
+        let Some(pending) = self.pending.take() else { return };
+        let release = self.leasing.shared.cache.lock().end_read(pending, cached);
+        self.leasing.spawn_releases(release);
     }
 }
 
-impl Drop for Reading<'_> {
+impl Drop for ReadGuard<'_> {
     fn drop(&mut self) {
         self.finish(None);
     }
 }
 
 /// Guard for a pending write. Dropping it releases the keys, because a failed or canceled write may have been applied or may still be applied later.
-struct Writing<'a> {
+struct WriteGuard<'a> {
     leasing: &'a Leasing,
-    ticket: Option<WriteTicket>,
+    pending: Option<PendingWrite>,
 }
 
-impl Writing<'_> {
+impl WriteGuard<'_> {
     /// Ends a write whose outcome is known: it was either applied or definitely not applied.
-    fn end(mut self, known: Option<(&Bytes, Known)>) {
-        if let Some(ticket) = self.ticket.take() {
-            self.leasing.shared.owned.lock().end_write(ticket, known);
+    fn end(mut self, cached: Option<(&Bytes, CachedValue)>) {
+        if let Some(pending) = self.pending.take() {
+            self.leasing.shared.cache.lock().end_write(pending, cached);
         }
     }
 }
 
-impl Drop for Writing<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        let Some(ticket) = self.ticket.take() else { return };
-        let leaving = self.leasing.shared.owned.lock().doubt(ticket);
-        self.leasing.give_back(leaving);
+        let Some(pending) = self.pending.take() else { return };
+        let release = self.leasing.shared.cache.lock().abandon_write(pending);
+        self.leasing.spawn_releases(release);
     }
 }
 
@@ -407,14 +407,14 @@ fn unexpected() -> Error {
 }
 
 /// Returns whether a read can be cached, which requires a single key at the current revision.
-fn is_kept(request: &pb::RangeRequest) -> bool {
+fn is_cacheable(request: &pb::RangeRequest) -> bool {
     request.range_end.is_empty() && request.revision <= 0 && !request.key.is_empty()
 }
 
 /// Builds the response that the server would return for `request` from a cached value.
-fn answer(known: &Known, request: &pb::RangeRequest) -> pb::RangeResponse {
+fn cached_response(cached: &CachedValue, request: &pb::RangeRequest) -> pb::RangeResponse {
     let is_wanted = |revision: i64, min: i64, max: i64| revision >= min && (max == 0 || revision <= max);
-    let kv = known.kv.as_ref();
+    let kv = cached.kv.as_ref();
     let found = kv.filter(|kv| {
         !request.count_only
             && is_wanted(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
@@ -424,7 +424,7 @@ fn answer(known: &Known, request: &pb::RangeRequest) -> pb::RangeResponse {
     if request.keys_only {
         kvs.iter_mut().for_each(|kv| kv.value.clear());
     }
-    pb::RangeResponse { header: Some(known.header), kvs, more: false, count: i64::from(kv.is_some()) }
+    pb::RangeResponse { header: Some(cached.header), kvs, more: false, count: i64::from(kv.is_some()) }
 }
 
 #[cfg(test)]
@@ -433,24 +433,24 @@ mod tests {
 
     #[test]
     fn leasing_keys_are_in_the_namespace() {
-        let names = |namespace: &'static str| Names { namespace: namespace.into(), prefix: "l/".into() };
+        let mapper = |namespace: &'static str| KeyMapper { namespace: namespace.into(), prefix: "l/".into() };
         for (namespace, key, leasing_key) in [("", "a", "l/a"), ("ns/", "ns/a", "ns/l/a"), ("ns/", "ns/", "ns/l/")] {
-            assert_eq!(names(namespace).leasing_key(key.as_bytes()), leasing_key);
-            assert_eq!(names(namespace).key_of(leasing_key.as_bytes()).unwrap(), key);
+            assert_eq!(mapper(namespace).leasing_key(key.as_bytes()), leasing_key);
+            assert_eq!(mapper(namespace).key_of(leasing_key.as_bytes()).unwrap(), key);
         }
-        assert_eq!(names("ns/").key_of(b"ns/a"), None);
+        assert_eq!(mapper("ns/").key_of(b"ns/a"), None);
         for (namespace, key, end, first, last) in [
             ("", "a", "b", "l/a", "l/b"),
             ("", "a", "\0", "l/a", "l0"),
             ("ns/", "ns/a", "ns/b", "ns/l/a", "ns/l/b"),
             ("ns/", "ns/", "ns0", "ns/l/", "ns/l0"),
         ] {
-            assert_eq!(names(namespace).range(key.as_bytes(), end.as_bytes()), (first.into(), last.into()));
+            assert_eq!(mapper(namespace).range(key.as_bytes(), end.as_bytes()), (first.into(), last.into()));
         }
     }
 
     #[test]
-    fn answers_are_filtered_as_the_server_does() {
+    fn cached_responses_apply_request_filters() {
         let kv = api::pb::mvccpb::KeyValue {
             key: "a".into(),
             value: "v".into(),
@@ -458,9 +458,9 @@ mod tests {
             mod_revision: 5,
             ..Default::default()
         };
-        let known = Known { header: pb::ResponseHeader { revision: 6, ..Default::default() }, kv: Some(kv) };
+        let cached = CachedValue { header: pb::ResponseHeader { revision: 6, ..Default::default() }, kv: Some(kv) };
         let get = pb::RangeRequest::default();
-        let found = |request: pb::RangeRequest| answer(&known, &request);
+        let found = |request: pb::RangeRequest| cached_response(&cached, &request);
         assert_eq!(found(get.clone()).kvs[0].value, "v");
         assert_eq!(found(pb::RangeRequest { keys_only: true, ..get.clone() }).kvs[0].value, "");
         for request in [

@@ -1,7 +1,7 @@
 //! A leasing client's session: the lease attached to its leasing keys, and the watch that delivers revocations.
 
 use super::Shared;
-use super::owned::Leaving;
+use super::cache::Release;
 use crate::error::Error;
 use crate::recipes::session_ttl;
 use crate::watch::Watch;
@@ -18,37 +18,37 @@ use tokio::time::{Duration, Instant};
 /// Delay between attempts to create a session or to release a key.
 const RETRY: Duration = Duration::from_millis(250);
 /// Maximum number of revoked keys released concurrently.
-const LEAVING_MAX: usize = 64;
+const CONCURRENT_RELEASES_MAX: usize = 64;
 
 /// A session lease and the earliest time at which it can expire.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Session {
     pub lease: i64,
-    pub lives_until: Instant,
+    pub valid_until: Instant,
 }
 
 /// Grants a lease and watches the leasing keys from the next revision, so that no change to this session's keys is missed.
 pub(super) async fn open(shared: &Shared) -> Result<(Session, Watch), Error> {
     let ttl = session_ttl(shared.ttl);
     // This is a safe lower bound, because the server starts the TTL later.
-    let lives_until = Instant::now() + Duration::from_secs(ttl.unsigned_abs());
+    let valid_until = Instant::now() + Duration::from_secs(ttl.unsigned_abs());
     let granted = shared.client.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
     let revision = granted.header.as_ref().map_or(0, |header| header.revision);
-    let (key, range_end) = shared.names.all();
+    let (key, range_end) = shared.mapper.all();
     let start_revision = revision + 1;
     let request = pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
-    Ok((Session { lease: granted.id, lives_until }, shared.client.watch(request)))
+    Ok((Session { lease: granted.id, valid_until }, shared.client.watch(request)))
 }
 
 /// Maintains a session forever, creating a new one whenever the current one is lost.
-pub(super) async fn keep(shared: Arc<Shared>, first: (Session, Watch)) {
+pub(super) async fn maintain(shared: Arc<Shared>, first: (Session, Watch)) {
     let mut next = Some(first);
     loop {
         if let Some((session, watch)) = next.take() {
             *shared.session.lock() = Some(session);
-            live(&shared, session, watch).await;
+            run_session(&shared, session, watch).await;
             *shared.session.lock() = None;
-            shared.owned.lock().clear();
+            shared.cache.lock().clear();
             // Ignore errors: the lease is either already gone or will expire.
             let revoke = pb::LeaseRevokeRequest { id: session.lease };
             drop(shared.client.with_timeout(RETRY).lease_revoke(revoke).await);
@@ -59,70 +59,70 @@ pub(super) async fn keep(shared: Arc<Shared>, first: (Session, Watch)) {
 }
 
 /// Runs a session until its lease or its watch ends, or a request finds that the lease is gone.
-async fn live(shared: &Arc<Shared>, session: Session, watch: Watch) {
-    let mut parts = JoinSet::new();
-    parts.spawn(renew(shared.clone(), session));
-    parts.spawn(follow(shared.clone(), session.lease, watch));
+async fn run_session(shared: &Arc<Shared>, session: Session, watch: Watch) {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(renew(shared.clone(), session));
+    tasks.spawn(watch_revocations(shared.clone(), session.lease, watch));
     tokio::select! {
-        _ = parts.join_next() => {}
-        () = shared.lost.notified() => {}
+        _ = tasks.join_next() => {}
+        () = shared.lease_lost.notified() => {}
     }
 }
 
 async fn renew(shared: Arc<Shared>, session: Session) {
-    let mut renewals = shared.client.keep_alive_from(session.lease, session.lives_until);
+    let mut renewals = shared.client.keep_alive_from(session.lease, session.valid_until);
     while let Ok(Some(_)) = renewals.next().await {
-        if let (Some(session), Some(lives_until)) = (&mut *shared.session.lock(), renewals.lives_until()) {
-            session.lives_until = lives_until;
+        if let (Some(session), Some(valid_until)) = (&mut *shared.session.lock(), renewals.valid_until()) {
+            session.valid_until = valid_until;
         }
     }
 }
 
 /// Releases keys as they are revoked. Returns when the watch ends, because revocations may have been missed.
-async fn follow(shared: Arc<Shared>, lease: i64, mut watch: Watch) {
-    let room = Arc::new(Semaphore::new(LEAVING_MAX));
-    let mut leavings = JoinSet::new();
+async fn watch_revocations(shared: Arc<Shared>, lease: i64, mut watch: Watch) {
+    let permits = Arc::new(Semaphore::new(CONCURRENT_RELEASES_MAX));
+    let mut tasks = JoinSet::new();
     while let Ok(Some(response)) = watch.next().await {
         if response.canceled {
             return;
         }
-        for leaving in response.events.iter().filter_map(|event| taken(&shared, lease, event)) {
-            let permit = room.clone().acquire_owned().await.expect("semaphore is never closed");
+        for release in response.events.iter().filter_map(|event| handle_event(&shared, lease, event)) {
+            let permit = permits.clone().acquire_owned().await.expect("semaphore is never closed");
             let shared = shared.clone();
-            leavings.spawn(async move {
-                give_back(&shared, &leaving).await;
+            tasks.spawn(async move {
+                release_key(&shared, &release).await;
                 drop(permit);
             });
         }
-        while leavings.try_join_next().is_some() {}
+        while tasks.try_join_next().is_some() {}
     }
 }
 
 /// Invalidates the cache entry if the event revokes or deletes a leasing key. Returns the key to release, if any.
-fn taken(shared: &Shared, lease: i64, event: &Event) -> Option<Leaving> {
+fn handle_event(shared: &Shared, lease: i64, event: &Event) -> Option<Release> {
     let kv = event.kv.as_ref()?;
-    let key = shared.names.key_of(&kv.key)?;
+    let key = shared.mapper.key_of(&kv.key)?;
     let revision = kv.mod_revision;
     if event.r#type() == EventType::Delete {
-        shared.owned.lock().lose(&key, revision, false, Instant::now());
+        shared.cache.lock().invalidate(&key, revision, false, Instant::now());
         return None;
     }
     if kv.value != super::REVOKE || kv.lease != lease {
         return None;
     }
-    shared.owned.lock().lose(&key, revision, true, Instant::now());
+    shared.cache.lock().invalidate(&key, revision, true, Instant::now());
     // This client's leasing key was created before the revocation.
-    Some(Leaving { key, revision: revision - 1 })
+    Some(Release { key, revision: revision - 1 })
 }
 
 /// Deletes a leasing key unless it belongs to a later ownership. It is harmless if the key is already gone.
-pub(super) async fn give_back(shared: &Shared, leaving: &Leaving) {
-    let key = shared.names.leasing_key(&leaving.key);
-    let compare = vec![created_before(&key, leaving.revision + 1)];
+pub(super) async fn release_key(shared: &Shared, release: &Release) {
+    let key = shared.mapper.leasing_key(&release.key);
+    let compare = vec![created_before(&key, release.revision + 1)];
     let success = vec![op(Op::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }))];
     let request = pb::TxnRequest { compare, success, failure: Vec::new() };
     while shared.client.txn(request.clone()).await.is_err() {
         tokio::time::sleep(RETRY).await;
     }
-    shared.owned.lock().left(leaving);
+    shared.cache.lock().end_release(release);
 }

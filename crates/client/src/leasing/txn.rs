@@ -1,24 +1,24 @@
 //! Guarded writes and transactions of the leasing client. Transactions that only read cached keys are evaluated locally.
 
-use super::owned::{Known, Owned};
-use super::{Leasing, Writing, answer, is_kept};
+use super::cache::{CachedValue, Cache};
+use super::{Leasing, WriteGuard, cached_response, is_cacheable};
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
 use api::recipes::{created_before, op};
 use bytes::Bytes;
 use pb::compare::{CompareResult, TargetUnion};
 use pb::request_op::Request as Op;
-use pb::response_op::Response as Done;
+use pb::response_op::Response as OpResponse;
 use std::cmp::Ordering;
 
 /// The keys and key ranges that a request may write.
 #[derive(Debug, Default)]
-pub(super) struct Written {
+pub(super) struct WriteSet {
     pub keys: Vec<Bytes>,
     pub ranges: Vec<(Bytes, Bytes)>,
 }
 
-impl Written {
+impl WriteSet {
     fn collect(&mut self, operations: &[pb::RequestOp]) {
         for operation in operations {
             match &operation.request {
@@ -38,8 +38,8 @@ impl Written {
         }
     }
 
-    fn of(request: &pb::TxnRequest) -> Written {
-        let mut written = Written::default();
+    fn of(request: &pb::TxnRequest) -> WriteSet {
+        let mut written = WriteSet::default();
         written.collect(&request.success);
         written.collect(&request.failure);
         written.keys.sort();
@@ -60,105 +60,105 @@ impl Leasing {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires, possibly while waiting for another owner to release a key.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        if let Some(response) = self.evaluated(&request) {
+        if let Some(response) = self.evaluate_locally(&request) {
             return Ok(response);
         }
-        let written = Written::of(&request);
+        let written = WriteSet::of(&request);
         if written.is_empty() {
             return self.client.txn(request).await;
         }
         let (header, mut responses) = self.write(&written, vec![op(Op::RequestTxn(request))], None).await?;
         match responses.drain(..).next().and_then(|response| response.response) {
-            Some(Done::ResponseTxn(txn)) => Ok(pb::TxnResponse { header, ..txn }),
+            Some(OpResponse::ResponseTxn(txn)) => Ok(pb::TxnResponse { header, ..txn }),
             _ => Err(super::unexpected()),
         }
     }
 
-    fn evaluated(&self, request: &pb::TxnRequest) -> Option<pb::TxnResponse> {
-        let mut owned = self.shared.owned.lock();
+    fn evaluate_locally(&self, request: &pb::TxnRequest) -> Option<pb::TxnResponse> {
+        let mut cache = self.shared.cache.lock();
         self.own_lease()?;
-        evaluate(&mut owned, request)
+        evaluate(&mut cache, request)
     }
 
     /// Executes `requests` once no other client owns a key that they write. `read_key` is the key that the second request reads back for the cache.
     pub(super) async fn write(
         &self,
-        written: &Written,
+        written: &WriteSet,
         requests: Vec<pb::RequestOp>,
-        reads: Option<&Bytes>,
+        read_key: Option<&Bytes>,
     ) -> Result<Responses, Error> {
         loop {
             let mut compare = Vec::new();
             for (key, end) in &written.ranges {
                 compare.push(self.guard_range(key, end).await?);
             }
-            let ticket = self.shared.owned.lock().begin_write(&written.keys, &written.ranges);
-            let writing = Writing { leasing: self, ticket: Some(ticket) };
+            let pending = self.shared.cache.lock().begin_write(&written.keys, &written.ranges);
+            let writing = WriteGuard { leasing: self, pending: Some(pending) };
             compare.extend(written.keys.iter().map(|key| self.guard(key)));
             let failure = written.keys.iter().map(|key| self.owner_of(key)).collect();
             let request = pb::TxnRequest { compare, success: requests.clone(), failure };
-            let done = self.client.txn(request).await?;
-            let known = reads.filter(|_| done.succeeded).and_then(|key| Some((key, second(&done)?)));
-            writing.end(known);
-            if done.succeeded {
-                return Ok((done.header, done.responses));
+            let result = self.client.txn(request).await?;
+            let cached = read_key.filter(|_| result.succeeded).and_then(|key| Some((key, read_back_value(&result)?)));
+            writing.end(cached);
+            if result.succeeded {
+                return Ok((result.header, result.responses));
             }
-            self.ask_owners(done).await?;
+            self.revoke_conflicts(result).await?;
         }
     }
 
     /// Returns an operation that reads the leasing key of `key`.
     fn owner_of(&self, key: &Bytes) -> pb::RequestOp {
-        let key = self.shared.names.leasing_key(key);
+        let key = self.shared.mapper.leasing_key(key);
         op(Op::RequestRange(pb::RangeRequest { key, ..Default::default() }))
     }
 
     /// Revokes the leasing keys that the failure branch of a guarded write returned.
-    async fn ask_owners(&self, done: pb::TxnResponse) -> Result<(), Error> {
-        for response in done.responses {
-            if let Some(Done::ResponseRange(range)) = response.response {
-                self.ask_all_back(&range).await?;
+    async fn revoke_conflicts(&self, result: pb::TxnResponse) -> Result<(), Error> {
+        for response in result.responses {
+            if let Some(OpResponse::ResponseRange(range)) = response.response {
+                self.revoke_all(&range).await?;
             }
         }
         Ok(())
     }
 
     /// Revokes every leasing key in `range` that the cache does not record as owned by this client. Returns the highest create revision of the remaining leasing keys.
-    async fn ask_all_back(&self, range: &pb::RangeResponse) -> Result<i64, Error> {
+    async fn revoke_all(&self, range: &pb::RangeResponse) -> Result<i64, Error> {
         let mut newest = 0;
         for kv in &range.kvs {
-            let key = self.shared.names.key_of(&kv.key).unwrap_or_default();
-            if self.lease() == Some(kv.lease) && self.shared.owned.lock().revision(&key) >= kv.create_revision {
+            let key = self.shared.mapper.key_of(&kv.key).unwrap_or_default();
+            if self.lease() == Some(kv.lease) && self.shared.cache.lock().revision(&key) >= kv.create_revision {
                 newest = newest.max(kv.create_revision);
                 continue;
             }
-            self.ask_back(&kv.key, kv.create_revision).await?;
+            self.revoke(&kv.key, kv.create_revision).await?;
         }
         Ok(newest)
     }
 
     /// Revokes other clients' ownerships in a range. Returns a comparison that fails if a key in the range gets a new owner.
     async fn guard_range(&self, key: &Bytes, end: &Bytes) -> Result<pb::Compare, Error> {
-        let (first, end) = self.shared.names.range(key, end);
+        let (first, end) = self.shared.mapper.range(key, end);
         let (key, range_end) = (first.clone(), end.clone());
         let request = pb::RangeRequest { key, range_end, keys_only: true, ..Default::default() };
-        let newest = self.ask_all_back(&self.client.range(request).await?).await?;
+        let newest = self.revoke_all(&self.client.range(request).await?).await?;
         Ok(pb::Compare { range_end: end, ..created_before(&first, newest + 1) })
     }
 }
 
 /// Returns the value read by the second operation of a transaction.
-fn second(done: &pb::TxnResponse) -> Option<Known> {
-    let Some(Done::ResponseRange(range)) = done.responses.get(1)?.response.as_ref() else { return None };
-    Some(Known { header: done.header?, kv: range.kvs.first().cloned() })
+fn read_back_value(result: &pb::TxnResponse) -> Option<CachedValue> {
+    let Some(OpResponse::ResponseRange(range)) = result.responses.get(1)?.response.as_ref() else { return None };
+    Some(CachedValue { header: result.header?, kv: range.kvs.first().cloned() })
 }
 
 /// Evaluates a read-only transaction against the cache. Returns `None` if it must be sent to the server.
-fn evaluate(owned: &mut Owned, request: &pb::TxnRequest) -> Option<pb::TxnResponse> {
+fn evaluate(cache: &mut Cache, request: &pb::TxnRequest) -> Option<pb::TxnResponse> {
     let mut header = pb::ResponseHeader::default();
-    let mut newest = |known: &Known| {
-        if known.header.revision >= header.revision {
-            header = known.header;
+    let mut newest = |cached: &CachedValue| {
+        if cached.header.revision >= header.revision {
+            header = cached.header;
         }
     };
     let mut succeeded = true;
@@ -166,41 +166,41 @@ fn evaluate(owned: &mut Owned, request: &pb::TxnRequest) -> Option<pb::TxnRespon
         if !compare.range_end.is_empty() {
             return None;
         }
-        let known = owned.known(&compare.key)?;
-        newest(known);
-        succeeded &= holds(known, compare)?;
+        let cached = cache.get(&compare.key)?;
+        newest(cached);
+        succeeded &= apply_compare(cached, compare)?;
     }
     let operations = if succeeded { &request.success } else { &request.failure };
     let mut responses = Vec::with_capacity(operations.len());
     for operation in operations {
         let Some(Op::RequestRange(get)) = &operation.request else { return None };
-        if !is_kept(get) {
+        if !is_cacheable(get) {
             return None;
         }
-        let known = owned.known(&get.key)?;
-        newest(known);
+        let cached = cache.get(&get.key)?;
+        newest(cached);
         // As in etcd, responses nested in a transaction have no header of their own.
-        let range = pb::RangeResponse { header: None, ..answer(known, get) };
-        responses.push(pb::ResponseOp { response: Some(Done::ResponseRange(range)) });
+        let range = pb::RangeResponse { header: None, ..cached_response(cached, get) };
+        responses.push(pb::ResponseOp { response: Some(OpResponse::ResponseRange(range)) });
     }
     // A transaction that reads no key has no revision to report, so it goes to the server.
     (header.revision > 0).then_some(pb::TxnResponse { header: Some(header), succeeded, responses })
 }
 
 /// Evaluates a comparison as etcd's `applyCompare` does. Returns `None` for an unknown target or operator.
-fn holds(known: &Known, compare: &pb::Compare) -> Option<bool> {
-    let kv = known.kv.as_ref();
-    let number = |of: fn(&api::pb::mvccpb::KeyValue) -> i64, with: &i64| kv.map_or(0, of).cmp(with);
+fn apply_compare(cached: &CachedValue, compare: &pb::Compare) -> Option<bool> {
+    let kv = cached.kv.as_ref();
+    let number = |field: fn(&api::pb::mvccpb::KeyValue) -> i64, operand: &i64| kv.map_or(0, field).cmp(operand);
     let order = match compare.target_union.as_ref()? {
         // A value comparison on a missing key always fails, even against the empty value.
         TargetUnion::Value(value) => match kv {
             Some(kv) => kv.value.as_ref().cmp(value.as_ref()),
             None => return Some(false),
         },
-        TargetUnion::CreateRevision(with) => number(|kv| kv.create_revision, with),
-        TargetUnion::ModRevision(with) => number(|kv| kv.mod_revision, with),
-        TargetUnion::Version(with) => number(|kv| kv.version, with),
-        TargetUnion::Lease(with) => number(|kv| kv.lease, with),
+        TargetUnion::CreateRevision(operand) => number(|kv| kv.create_revision, operand),
+        TargetUnion::ModRevision(operand) => number(|kv| kv.mod_revision, operand),
+        TargetUnion::Version(operand) => number(|kv| kv.version, operand),
+        TargetUnion::Lease(operand) => number(|kv| kv.lease, operand),
     };
     Some(match CompareResult::try_from(compare.result).ok()? {
         CompareResult::Equal => order == Ordering::Equal,
@@ -215,19 +215,19 @@ mod tests {
     use super::super::Limits;
     use super::*;
     use api::pb::mvccpb::KeyValue;
-    use api::recipes::{created_is, modified_is};
+    use api::recipes::{created_at, modified_at};
     use tokio::time::Instant;
 
-    fn knowing() -> Owned {
-        let mut owned = Owned::new(Limits::default());
+    fn populated_cache() -> Cache {
+        let mut cache = Cache::new(Limits::default());
         let kv =
             KeyValue { key: "a".into(), value: "v".into(), create_revision: 3, mod_revision: 5, version: 2, lease: 0 };
         for (key, revision, kv) in [("a", 6, Some(kv)), ("none", 7, None)] {
-            let ticket = owned.begin_read(&key.into(), Instant::now()).unwrap();
+            let pending = cache.begin_read(&key.into(), Instant::now()).unwrap();
             let header = pb::ResponseHeader { revision, ..Default::default() };
-            owned.end_read(ticket, Some(Known { header, kv }));
+            cache.end_read(pending, Some(CachedValue { header, kv }));
         }
-        owned
+        cache
     }
 
     fn get(key: &'static str) -> pb::RequestOp {
@@ -235,27 +235,27 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_is_compared_and_read() {
+    fn read_only_txn_is_served_from_cache() {
         let txn = pb::TxnRequest {
-            compare: vec![modified_is(&"a".into(), 5), created_is(&"none".into(), 0)],
+            compare: vec![modified_at(&"a".into(), 5), created_at(&"none".into(), 0)],
             success: vec![get("a"), get("none")],
             failure: vec![get("unknown")],
         };
-        let done = evaluate(&mut knowing(), &txn).unwrap();
-        assert!(done.succeeded);
-        assert_eq!(done.header.unwrap().revision, 7);
-        assert_eq!(done.responses.len(), 2);
-        let other = pb::TxnRequest { compare: vec![modified_is(&"a".into(), 4)], ..txn.clone() };
-        assert!(evaluate(&mut knowing(), &other).is_none(), "the chosen branch reads an uncached key");
+        let result = evaluate(&mut populated_cache(), &txn).unwrap();
+        assert!(result.succeeded);
+        assert_eq!(result.header.unwrap().revision, 7);
+        assert_eq!(result.responses.len(), 2);
+        let other = pb::TxnRequest { compare: vec![modified_at(&"a".into(), 4)], ..txn.clone() };
+        assert!(evaluate(&mut populated_cache(), &other).is_none(), "the chosen branch reads an uncached key");
         let put = op(Op::RequestPut(pb::PutRequest { key: "a".into(), ..Default::default() }));
         let writes = pb::TxnRequest { success: vec![get("a"), put], ..txn.clone() };
-        assert!(evaluate(&mut knowing(), &writes).is_none());
-        assert!(evaluate(&mut knowing(), &pb::TxnRequest::default()).is_none());
+        assert!(evaluate(&mut populated_cache(), &writes).is_none());
+        assert!(evaluate(&mut populated_cache(), &pb::TxnRequest::default()).is_none());
     }
 
     #[test]
-    fn comparisons_are_etcds() {
-        let owned = &mut knowing();
+    fn comparisons_match_etcd() {
+        let cache = &mut populated_cache();
         let value = |key: &'static str, result, value: &'static str| pb::Compare {
             key: key.into(),
             result: result as i32,
@@ -268,16 +268,16 @@ mod tests {
             (value("a", CompareResult::Greater, "v"), false),
             // As in etcd, even `NotEqual` fails on the value of a missing key.
             (value("none", CompareResult::NotEqual, "v"), false),
-            (created_is(&"none".into(), 0), true),
-            (modified_is(&"a".into(), 0), false),
+            (created_at(&"none".into(), 0), true),
+            (modified_at(&"a".into(), 0), false),
         ] {
-            let known = owned.known(&compare.key).unwrap();
-            assert_eq!(holds(known, &compare), Some(expected), "{compare:?}");
+            let cached = cache.get(&compare.key).unwrap();
+            assert_eq!(apply_compare(cached, &compare), Some(expected), "{compare:?}");
         }
     }
 
     #[test]
-    fn all_that_may_be_written_is_found() {
+    fn write_set_covers_both_branches_and_nested_txns() {
         let put = |key: &'static str| op(Op::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() }));
         let delete = |key: &'static str, end: &'static str| {
             op(Op::RequestDeleteRange(pb::DeleteRangeRequest {
@@ -292,7 +292,7 @@ mod tests {
             failure: vec![op(Op::RequestTxn(inner)), delete("d", "e")],
             ..Default::default()
         };
-        let written = Written::of(&txn);
+        let written = WriteSet::of(&txn);
         assert_eq!(written.keys, ["a", "b", "c"]);
         assert_eq!(written.ranges, [("d".into(), "e".into())]);
     }

@@ -13,25 +13,25 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 
 /// How the fake server handles a call.
-pub enum Act {
+pub enum Action {
     /// Sends messages, then a status.
-    Answer(Vec<Bytes>, Code),
+    Respond(Vec<Bytes>, Code),
     /// Sends messages, then leaves the stream open.
-    Begin(Vec<Bytes>),
+    SendAndStall(Vec<Bytes>),
     /// Rejects the call with a standard etcd error.
-    Refuse(api::Error),
+    Reject(api::Error),
     /// Never responds.
-    Hold,
+    Hang,
     /// Never responds, and sends GOAWAY so that the connection accepts no more calls.
     GoAway,
     /// Closes the connection.
-    Vanish,
+    Disconnect,
 }
 
-impl Act {
+impl Action {
     /// Responds with one message and status OK.
-    pub fn message(message: &impl Message) -> Act {
-        Act::Answer(vec![message.encode_to_vec().into()], Code::Ok)
+    pub fn message(message: &impl Message) -> Action {
+        Action::Respond(vec![message.encode_to_vec().into()], Code::Ok)
     }
 }
 
@@ -39,23 +39,23 @@ impl Act {
 pub type Call = (String, Bytes);
 
 /// A fake gRPC server that runs until its runtime shuts down.
-pub struct Fake {
+pub struct FakeServer {
     pub address: String,
     calls: Arc<Mutex<Vec<Call>>>,
     called: Arc<Notify>,
 }
 
-impl Fake {
+impl FakeServer {
     /// Starts the server. `handler` receives each call and the number of calls before it.
-    pub async fn start(act: impl Fn(&Call, usize) -> Act + Clone + Send + 'static) -> Fake {
+    pub async fn start(handler: impl Fn(&Call, usize) -> Action + Clone + Send + 'static) -> FakeServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to loopback");
         let address = listener.local_addr().expect("listener is bound").to_string();
         let (calls, called) = (Arc::default(), Arc::new(Notify::new()));
-        let fake = Fake { address, calls, called };
+        let fake = FakeServer { address, calls, called };
         let (calls, called) = (fake.calls.clone(), fake.called.clone());
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(serve(stream, act.clone(), calls.clone(), called.clone()));
+                tokio::spawn(serve(stream, handler.clone(), calls.clone(), called.clone()));
             }
         });
         fake
@@ -78,7 +78,7 @@ impl Fake {
     }
 
     /// Waits for the first call of a method.
-    pub async fn asked(&self, method: &str) {
+    pub async fn wait_for_call(&self, method: &str) {
         loop {
             let called = self.called.notified();
             if self.count(method) > 0 {
@@ -91,12 +91,12 @@ impl Fake {
 
 async fn serve(
     stream: TcpStream,
-    act: impl Fn(&Call, usize) -> Act,
+    handler: impl Fn(&Call, usize) -> Action,
     calls: Arc<Mutex<Vec<Call>>>,
     called: Arc<Notify>,
 ) {
     // Keep the handles of unfinished calls, because dropping one resets its stream.
-    let (mut held, mut begun) = (Vec::new(), Vec::new());
+    let (mut held, mut stalled) = (Vec::new(), Vec::new());
     let Ok(mut connection) = h2::server::handshake(stream).await else { return };
     while let Some(Ok((request, mut respond))) = connection.accept().await {
         let path = request.uri().path().to_owned();
@@ -106,22 +106,22 @@ async fn serve(
             _ = std::future::poll_fn(|cx| connection.poll_closed(cx)) => return,
         };
         let call = (path, message);
-        let before = {
+        let call_index = {
             let mut calls = calls.lock().expect("lock is not poisoned");
             calls.push(call.clone());
             calls.len() - 1
         };
         called.notify_waiters();
-        match act(&call, before) {
-            Act::Answer(messages, code) => answer(&mut respond, messages, code),
-            Act::Begin(messages) => begun.extend(begin(&mut respond, messages)),
-            Act::Refuse(row) => refuse(&mut respond, &row),
-            Act::Hold => held.push(respond),
-            Act::GoAway => {
+        match handler(&call, call_index) {
+            Action::Respond(messages, code) => send_response(&mut respond, messages, code),
+            Action::SendAndStall(messages) => stalled.extend(start_response(&mut respond, messages)),
+            Action::Reject(error) => reject(&mut respond, &error),
+            Action::Hang => held.push(respond),
+            Action::GoAway => {
                 held.push(respond);
                 connection.graceful_shutdown();
             }
-            Act::Vanish => return,
+            Action::Disconnect => return,
         }
     }
 }
@@ -143,7 +143,7 @@ async fn first_message(request: Request<h2::RecvStream>) -> Bytes {
 }
 
 /// Sends the response headers and `messages`. Returns `None` if the client has disconnected.
-fn begin(respond: &mut SendResponse<Bytes>, messages: Vec<Bytes>) -> Option<SendStream<Bytes>> {
+fn start_response(respond: &mut SendResponse<Bytes>, messages: Vec<Bytes>) -> Option<SendStream<Bytes>> {
     let response = Response::builder().header("content-type", "application/grpc").body(()).expect("a response");
     let mut body = respond.send_response(response, false).ok()?;
     for message in messages {
@@ -153,18 +153,18 @@ fn begin(respond: &mut SendResponse<Bytes>, messages: Vec<Bytes>) -> Option<Send
     Some(body)
 }
 
-fn answer(respond: &mut SendResponse<Bytes>, messages: Vec<Bytes>, code: Code) {
-    let Some(mut body) = begin(respond, messages) else { return };
+fn send_response(respond: &mut SendResponse<Bytes>, messages: Vec<Bytes>, code: Code) {
+    let Some(mut body) = start_response(respond, messages) else { return };
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", (code as i32).into());
     drop(body.send_trailers(trailers));
 }
 
 /// Sends an error as a trailers-only response, as real servers do.
-fn refuse(respond: &mut SendResponse<Bytes>, row: &api::Error) {
+fn reject(respond: &mut SendResponse<Bytes>, error: &api::Error) {
     let response = Response::builder()
         .header("content-type", "application/grpc")
-        .header("grpc-status", row.code() as i32)
-        .header("grpc-message", row.message());
+        .header("grpc-status", error.code() as i32)
+        .header("grpc-message", error.message());
     drop(respond.send_response(response.body(()).expect("a response"), true));
 }

@@ -3,7 +3,7 @@
 use super::RAFT_TIMEOUT_MIN;
 use super::table::{Config, DEFAULT_INITIAL_CLUSTER, DEFAULT_NAME};
 use super::url::Url;
-use crate::logging::{Level, Note};
+use crate::logging::{Level, LogRecord};
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const SNAPSHOT_CATCHUP_ENTRIES: u64 = 5_000;
 const REQUEST_BYTES_MAX: u64 = 511 << 20;
 
 /// Fills in defaults that depend on other settings, such as the advertised URLs when listening on 0.0.0.0 and the single-member initial cluster.
-pub fn fill(config: &mut Config, notes: &mut Vec<Note>) {
+pub fn fill(config: &mut Config, logs: &mut Vec<LogRecord>) {
     if config.warning_unary_request_duration.is_zero() {
         config.warning_unary_request_duration = WARNING_UNARY;
     }
@@ -28,16 +28,16 @@ pub fn fill(config: &mut Config, notes: &mut Vec<Note>) {
         config.snapshot_catchup_entries = SNAPSHOT_CATCHUP_ENTRIES;
     }
     if config.max_request_bytes > REQUEST_BYTES_MAX {
-        let note = Note::new(Level::Warn, "--max-request-bytes exceeds the largest request that can be replicated");
-        notes.push(note.with("given", config.max_request_bytes).with("effective", REQUEST_BYTES_MAX));
+        let record = LogRecord::new(Level::Warn, "--max-request-bytes exceeds the largest request that can be replicated");
+        logs.push(record.with("given", config.max_request_bytes).with("effective", REQUEST_BYTES_MAX));
         config.max_request_bytes = REQUEST_BYTES_MAX;
     }
     config.raft_read_timeout = config.raft_read_timeout.max(RAFT_TIMEOUT_MIN);
     config.raft_write_timeout = config.raft_write_timeout.max(RAFT_TIMEOUT_MIN);
     if advertises_defaults(config) {
         match default_host() {
-            Some(host) => advertise(config, &host.to_string(), notes),
-            None => notes.push(Note::new(Level::Info, "failed to detect default host")),
+            Some(host) => advertise(config, &host.to_string(), logs),
+            None => logs.push(LogRecord::new(Level::Info, "failed to detect default host")),
         }
     }
     if config.name != DEFAULT_NAME && config.initial_cluster == DEFAULT_INITIAL_CLUSTER {
@@ -55,23 +55,23 @@ fn is_default(urls: &[Url], port: u16) -> bool {
     matches!(urls, [url] if url.host == DEFAULT_HOST && url.port == port)
 }
 
-fn listens_everywhere(urls: &[Url]) -> bool {
+fn listens_on_all_interfaces(urls: &[Url]) -> bool {
     urls.first().is_some_and(|u| u.host == "0.0.0.0")
 }
 
 fn peers_need_host(config: &Config) -> bool {
-    is_default(&config.initial_advertise_peer_urls, 2380) && listens_everywhere(&config.listen_peer_urls)
+    is_default(&config.initial_advertise_peer_urls, 2380) && listens_on_all_interfaces(&config.listen_peer_urls)
 }
 
 fn clients_need_host(config: &Config) -> bool {
-    is_default(&config.advertise_client_urls, 2379) && listens_everywhere(&config.listen_client_urls)
+    is_default(&config.advertise_client_urls, 2379) && listens_on_all_interfaces(&config.listen_client_urls)
 }
 
 fn advertises_defaults(config: &Config) -> bool {
     peers_need_host(config) || clients_need_host(config)
 }
 
-fn advertise(config: &mut Config, host: &str, notes: &mut Vec<Note>) {
+fn advertise(config: &mut Config, host: &str, logs: &mut Vec<LogRecord>) {
     if peers_need_host(config) {
         config.initial_advertise_peer_urls =
             vec![rehost(&config.initial_advertise_peer_urls[0], host, &config.listen_peer_urls[0])];
@@ -80,13 +80,13 @@ fn advertise(config: &mut Config, host: &str, notes: &mut Vec<Note>) {
         config.advertise_client_urls =
             vec![rehost(&config.advertise_client_urls[0], host, &config.listen_client_urls[0])];
     }
-    notes.push(Note::new(Level::Info, "detected default host for advertise").text("host", host));
+    logs.push(LogRecord::new(Level::Info, "detected default host for advertise").with_str("host", host));
 }
 
 /// Returns the advertised URL with `host` as its host and the port of the listen URL.
-fn rehost(advertised: &Url, host: &str, listened: &Url) -> Url {
+fn rehost(advertised: &Url, host: &str, listen_url: &Url) -> Url {
     let mut url = advertised.clone();
-    url.port = listened.port;
+    url.port = listen_url.port;
     url.with_host(host)
 }
 
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_founds_a_cluster_of_its_own() {
+    fn initial_cluster_defaults_to_member_name() {
         let mut config = Config { name: "infra1".into(), ..Config::default() };
         fill(&mut config, &mut Vec::new());
         assert_eq!(config.initial_cluster, "infra1=http://localhost:2380");
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn listening_everywhere_advertises_the_hosts_address_and_the_listening_port() {
+    fn wildcard_listener_advertises_default_host_and_listen_port() {
         let mut config =
             Config { listen_client_urls: Url::parse_list("http://0.0.0.0:7379").unwrap(), ..Config::default() };
         advertise(&mut config, "10.1.2.3", &mut Vec::new());

@@ -60,14 +60,14 @@ pub struct FeatureGates {
     on: Vec<bool>,
     explicit: Vec<bool>,
     /// Values that the user set, by gate or stage name, including the gates set through their stage.
-    said: BTreeMap<&'static str, bool>,
+    overrides: BTreeMap<&'static str, bool>,
 }
 
 /// Formats the gates that the user set, sorted by name, as in Go etcd's log.
 impl fmt::Display for FeatureGates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let said: Vec<String> = self.said.iter().map(|(name, on)| format!("{name}={on}")).collect();
-        f.write_str(&said.join(","))
+        let overrides: Vec<String> = self.overrides.iter().map(|(name, on)| format!("{name}={on}")).collect();
+        f.write_str(&overrides.join(","))
     }
 }
 
@@ -76,7 +76,7 @@ impl Default for FeatureGates {
         FeatureGates {
             on: GATES.iter().map(|g| g.3).collect(),
             explicit: vec![false; GATES.len()],
-            said: BTreeMap::new(),
+            overrides: BTreeMap::new(),
         }
     }
 }
@@ -88,7 +88,7 @@ impl FeatureGates {
     }
 
     /// Returns whether the user enabled `gate` by name. Used for features that are on by default in Go etcd but opt-in in oxetcd.
-    pub fn asked(&self, gate: Gate) -> bool {
+    pub fn explicitly_enabled(&self, gate: Gate) -> bool {
         self.enabled(gate) && self.explicit[gate as usize]
     }
 
@@ -99,12 +99,12 @@ impl FeatureGates {
 
     /// Returns `(name, stage, enabled)` for `AllAlpha`, `AllBeta` and every gate.
     pub fn all(&self) -> impl Iterator<Item = (String, &'static str, bool)> {
-        let whole = |stage| GATES.iter().zip(&self.on).all(|((_, _, of, _), on)| *of != stage || *on);
+        let all_enabled = |stage| GATES.iter().zip(&self.on).all(|((_, _, gate_stage, _), on)| *gate_stage != stage || *on);
         // All beta gates are on by default, which must not be reported as `AllBeta=true`.
-        let asked =
-            |stage| whole(stage) && GATES.iter().zip(&self.on).any(|(gate, on)| gate.2 == stage && gate.3 != *on);
+        let stage_enabled =
+            |stage| all_enabled(stage) && GATES.iter().zip(&self.on).any(|(gate, on)| gate.2 == stage && gate.3 != *on);
         let stages = [("AllAlpha", Stage::Alpha), ("AllBeta", Stage::Beta)];
-        let stages = stages.map(|(all, stage)| (all.to_owned(), stage.name(), asked(stage)));
+        let stages = stages.map(|(all, stage)| (all.to_owned(), stage.name(), stage_enabled(stage)));
         let gates = GATES.iter().zip(&self.on).map(|((_, gate, stage, _), on)| ((*gate).to_owned(), stage.name(), *on));
         stages.into_iter().chain(gates.collect::<Vec<_>>())
     }
@@ -139,17 +139,17 @@ impl FeatureGates {
 
     fn apply(&mut self, name: &str, on: bool) {
         if let Some(stage) = ["AllAlpha", "AllBeta"].into_iter().find(|stage| *stage == name) {
-            self.said.insert(stage, on);
+            self.overrides.insert(stage, on);
         }
         for (i, (_, known, stage, _)) in GATES.iter().enumerate() {
             if *known == name {
                 (self.on[i], self.explicit[i]) = (on, true);
-                self.said.insert(known, on);
+                self.overrides.insert(known, on);
             }
             let staged = matches!((name, stage), ("AllAlpha", Stage::Alpha) | ("AllBeta", Stage::Beta));
             if staged && !self.explicit[i] {
                 self.on[i] = on;
-                self.said.insert(known, on);
+                self.overrides.insert(known, on);
             }
         }
     }
@@ -182,8 +182,8 @@ mod tests {
         let mut gates = FeatureGates::default();
         gates.set("LeaseCheckpoint=false,AllAlpha=true").unwrap();
         assert!(!gates.enabled(Gate::LeaseCheckpoint) && gates.enabled(Gate::PriorityRequest));
-        let said = "AllAlpha=true,CompactHashCheck=true,InitialCorruptCheck=true,LeaseCheckpoint=false,LeaseCheckpointPersist=true,PriorityRequest=true,SetMemberLocalAddr=true,StopGRPCServiceOnDefrag=true";
-        assert_eq!(gates.to_string(), said);
+        let overrides = "AllAlpha=true,CompactHashCheck=true,InitialCorruptCheck=true,LeaseCheckpoint=false,LeaseCheckpointPersist=true,PriorityRequest=true,SetMemberLocalAddr=true,StopGRPCServiceOnDefrag=true";
+        assert_eq!(gates.to_string(), overrides);
         gates.set("AllBeta=false").unwrap();
         assert!(!gates.enabled(Gate::FastLeaseKeepAlive) && gates.enabled(Gate::PriorityRequest), "settings merge");
         for (gate, _, _, default) in GATES {
@@ -192,13 +192,13 @@ mod tests {
     }
 
     #[test]
-    fn bad_gates_are_refused_with_etcds_texts() {
-        for (text, why) in [
+    fn invalid_gates_return_go_errors() {
+        for (text, expected) in [
             ("X=true", "unrecognized feature gate: X"),
             ("AllAlpha", "missing bool value for AllAlpha"),
             ("AllAlpha=z", "invalid value of AllAlpha=z, err: strconv.ParseBool: parsing \"z\": invalid syntax"),
         ] {
-            assert_eq!(FeatureGates::default().set(text).unwrap_err(), why);
+            assert_eq!(FeatureGates::default().set(text).unwrap_err(), expected);
         }
     }
 }

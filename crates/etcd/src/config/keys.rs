@@ -12,7 +12,7 @@ const KEY_BYTES_MAX: usize = 128;
 
 /// The interpretation of an unknown key in the configuration file.
 #[derive(Clone, Copy, Debug)]
-pub enum Meaning {
+pub enum KeyMatch {
     /// A setting, in the wrong place or with other punctuation or case.
     Setting(&'static Flag),
     /// A setting, with a typing error.
@@ -32,34 +32,34 @@ static SPELLINGS: LazyLock<Vec<(String, &'static Flag)>> = LazyLock::new(|| {
 });
 
 /// Interprets a key that Go etcd would ignore. `path` has the keys of the enclosing mappings in front, joined by dots.
-pub fn meaning(path: &str) -> Meaning {
+pub fn match_key(path: &str) -> KeyMatch {
     if path.len() > KEY_BYTES_MAX {
-        return Meaning::Unknown(None);
+        return KeyMatch::Unknown(None);
     }
     let normal = normalize(path);
-    if let Some(flag) = exactly(&normal) {
-        return Meaning::Setting(flag);
+    if let Some(flag) = find_exact(&normal) {
+        return KeyMatch::Setting(flag);
     }
     if let Some(removed) = REMOVED.iter().find(|removed| normalize(removed.name) == normal) {
-        return Meaning::Removed(removed);
+        return KeyMatch::Removed(removed);
     }
     let (section, leaf) = path.rsplit_once('.').map_or((String::new(), path), |(above, leaf)| (normalize(above), leaf));
-    let by_leaf = exactly(&normalize(leaf));
+    let by_leaf = find_exact(&normalize(leaf));
     // A top-level setting that is indented too far. The client's TLS settings are excluded, because in the peer section
     // they may be meant for either side.
     if let Some(flag) = by_leaf.filter(|flag| section.ends_with("transportsecurity") && side(flag) != Some("client")) {
-        return Meaning::Setting(flag);
+        return KeyMatch::Setting(flag);
     }
-    let mut ranked: Vec<_> = SPELLINGS.iter().map(|(spelling, flag)| (distance(&normal, spelling), *flag)).collect();
+    let mut ranked: Vec<_> = SPELLINGS.iter().map(|(spelling, flag)| (edit_distance(&normal, spelling), *flag)).collect();
     ranked.sort_by_key(|(distance, _)| *distance);
     let (least, nearest) = ranked[0];
     let is_unique = ranked.iter().all(|(distance, flag)| *distance > least || flag.id() == nearest.id());
     let length = normalize(leaf).len();
     // Allow one typo per six letters and at most two, so that `game` is not taken for `name`.
     if is_unique && least <= (length / 6).min(2) {
-        return Meaning::Typo(nearest);
+        return KeyMatch::Typo(nearest);
     }
-    Meaning::Unknown(by_leaf.or((least <= length.div_ceil(2)).then_some(nearest)))
+    KeyMatch::Unknown(by_leaf.or((least <= length.div_ceil(2)).then_some(nearest)))
 }
 
 /// Returns `client` or `peer` for a TLS setting that exists once for each.
@@ -68,7 +68,7 @@ pub fn side(flag: &Flag) -> Option<&'static str> {
     ["client", "peer"].into_iter().find(is_of).filter(|_| flag.section == Section::Security)
 }
 
-fn exactly(normal: &str) -> Option<&'static Flag> {
+fn find_exact(normal: &str) -> Option<&'static Flag> {
     SPELLINGS.iter().find(|(spelling, _)| spelling == normal).map(|(_, flag)| *flag)
 }
 
@@ -106,7 +106,7 @@ fn variants(flag: &Flag) -> Vec<String> {
 }
 
 /// Returns the number of insertions, deletions, substitutions and swaps of neighbors that turn `a` into `b`.
-fn distance(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let (a, b) = (a.as_bytes(), b.as_bytes());
     let mut rows: [Vec<usize>; 3] = std::array::from_fn(|_| (0..=b.len()).collect());
     for i in 1..=a.len() {

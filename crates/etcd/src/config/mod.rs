@@ -11,7 +11,7 @@
 mod cli;
 mod defaults;
 pub mod documents;
-mod founders;
+mod initial_cluster;
 pub mod gates;
 mod help;
 mod keys;
@@ -24,14 +24,14 @@ mod yaml;
 mod yaml_lines;
 
 pub use self::tls::tls_version;
-pub use cli::{Asked, Failure, Loaded, load, variable_of};
-pub use founders::{
-    Named, distinct, has_log, initial_members, named, pairs, resolve_deadline, same_places, verify_founders,
-    verify_joiner,
+pub use cli::{Invocation, LoadError, LoadedConfig, load, flag_to_env};
+pub use initial_cluster::{
+    UrlsMap, check_duplicate_urls, has_wal, initial_members, parse_urls_map, format_urls_map, resolve_deadline, check_urls_equal, verify_bootstrap,
+    verify_join_existing,
 };
 pub use help::{USAGE, flags_help};
 pub use table::Config;
-pub use url::{Scheme, Url, joined};
+pub use url::{Scheme, Url, join_urls};
 pub use validate::{log_settings, validate};
 pub use yaml::{kind as json_kind, read as read_file};
 
@@ -104,7 +104,7 @@ impl Config {
     /// # Errors
     /// Returns Go etcd's message if the mode or the retention is invalid.
     pub fn auto_compaction(&self) -> Result<Option<server::Policy>, String> {
-        let periodic = self.compacts_by_time()?;
+        let periodic = self.is_periodic_compaction()?;
         let text = match self.auto_compaction_retention.as_str() {
             "" => "0",
             text => text,
@@ -123,7 +123,7 @@ impl Config {
     }
 
     /// Returns `true` if `--auto-compaction-mode` is `periodic` and `false` if it is `revision`.
-    fn compacts_by_time(&self) -> Result<bool, String> {
+    fn is_periodic_compaction(&self) -> Result<bool, String> {
         match self.auto_compaction_mode.as_str() {
             "periodic" => Ok(true),
             "revision" => Ok(false),
@@ -143,8 +143,8 @@ impl Config {
     }
 
     /// Returns whether the user enabled a feature gate by name.
-    pub fn asked(&self, gate: Gate) -> bool {
-        self.feature_gates.asked(gate)
+    pub fn explicitly_enabled(&self, gate: Gate) -> bool {
+        self.feature_gates.explicitly_enabled(gate)
     }
 }
 

@@ -6,7 +6,7 @@
 
 use super::gates::Gate;
 use super::table::{Config, Flag};
-use crate::logging::{Level, Note};
+use crate::logging::{Level, LogRecord};
 use std::collections::BTreeMap;
 
 /// The replacement for a removed flag.
@@ -99,14 +99,14 @@ pub static REMOVED: &[Removed] = &[
 
 impl Removed {
     /// Finds a removed flag by its name.
-    pub fn named(name: &str) -> Option<&'static Removed> {
+    pub fn lookup(name: &str) -> Option<&'static Removed> {
         REMOVED.iter().find(|removed| removed.name == name)
     }
 
     /// Whether the flag is a boolean, which takes no following word.
     pub fn is_bool(&self) -> bool {
         match self.successor {
-            Successor::Flag(name) => Flag::named(name).is_some_and(Flag::is_bool),
+            Successor::Flag(name) => Flag::lookup(name).is_some_and(Flag::is_bool),
             Successor::Gate(_) | Successor::Debug => true,
             Successor::Obsolete(_) | Successor::Unsupported(_) => {
                 matches!(self.name, "enable-v2" | "next-cluster-version-compatible")
@@ -141,7 +141,7 @@ impl Removed {
     fn set(&self, config: &mut Config, value: &str) -> Result<(), String> {
         let is_on = || go::parse_bool(value).map_err(|e| e.flag_text().to_owned());
         match self.successor {
-            Successor::Flag(name) => Flag::named(name).expect("a test checks every successor").set(config, value)?,
+            Successor::Flag(name) => Flag::lookup(name).expect("a test checks every successor").set(config, value)?,
             Successor::Gate(gate) => config.feature_gates.set(&format!("{gate:?}={}", is_on()?))?,
             Successor::Debug if is_on()? => config.log_level = "debug".into(),
             Successor::Debug | Successor::Obsolete(_) | Successor::Unsupported(_) => {}
@@ -151,8 +151,8 @@ impl Removed {
 }
 
 /// Returns the warning for a variable or file key that cannot be applied. Go etcd 3.7 ignores it and starts, so we do too.
-pub fn not_applied(error: String) -> Note {
-    Note::new(Level::Warn, "ignoring a setting that Go etcd also ignores").text("error", &error)
+pub fn not_applied(error: String) -> LogRecord {
+    LogRecord::new(Level::Warn, "ignoring a setting that Go etcd also ignores").with_str("error", &error)
 }
 
 /// Records which spelling gave each setting its value, so that two spellings that disagree can be reported.
@@ -204,10 +204,10 @@ impl Sources {
         removed: &Removed,
         spelling: &str,
         value: &str,
-    ) -> Result<Note, String> {
+    ) -> Result<LogRecord, String> {
         let mut changed = config.clone();
         let set = removed.set(&mut changed, value);
-        set.map_err(|why| format!("invalid value {} for {spelling}: {why}", go::quote(value)))?;
+        set.map_err(|reason| format!("invalid value {} for {spelling}: {reason}", go::quote(value)))?;
         let mut message = "setting was removed from etcd; applying its replacement";
         match removed.successor {
             Successor::Flag(name) => self.merge(config, changed, name, spelling)?,
@@ -220,6 +220,6 @@ impl Sources {
             Successor::Debug if !self.contains("log-level") => *config = changed,
             _ => message = "setting was removed from etcd and is ignored",
         }
-        Ok(Note::new(Level::Warn, message).text("setting", spelling).text("hint", &removed.advice()))
+        Ok(LogRecord::new(Level::Warn, message).with_str("setting", spelling).with_str("hint", &removed.advice()))
     }
 }

@@ -291,7 +291,7 @@ impl Default for Config {
 
 impl Flag {
     /// Looks up a flag by its command-line name.
-    pub fn named(name: &str) -> Option<&'static Flag> {
+    pub fn lookup(name: &str) -> Option<&'static Flag> {
         FLAGS.iter().find(|f| f.name == name && !name.is_empty())
     }
 
@@ -391,7 +391,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_default_is_a_value_of_its_flag() {
+    fn all_defaults_parse() {
         let mut config = Config::blank();
         for flag in FLAGS {
             assert_eq!(flag.set(&mut config, flag.default), Ok(()), "{}", flag.name);

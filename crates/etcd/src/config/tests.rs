@@ -2,9 +2,9 @@
 
 use super::removed::{REMOVED, Successor};
 use super::*;
-use crate::logging::{Level, Note, Settings};
+use crate::logging::{Level, LogRecord, Settings};
 
-fn words(line: &str) -> Vec<String> {
+fn split_args(line: &str) -> Vec<String> {
     line.split_whitespace().map(str::to_owned).collect()
 }
 
@@ -12,47 +12,47 @@ fn env(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
     pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect()
 }
 
-fn loaded(line: &str, variables: &[(&str, &str)]) -> Loaded {
-    match load(&words(line), &env(variables)) {
-        Asked::Run(loaded) => *loaded,
+fn loaded(line: &str, variables: &[(&str, &str)]) -> LoadedConfig {
+    match load(&split_args(line), &env(variables)) {
+        Invocation::Run(loaded) => *loaded,
         other => panic!("{line}: {other:?}"),
     }
 }
 
-fn verdict(line: &str) -> Result<Config, String> {
-    let Loaded { config, failure, .. } = loaded(line, &[]);
+fn load_and_validate(line: &str) -> Result<Config, String> {
+    let LoadedConfig { config, failure, .. } = loaded(line, &[]);
     match failure {
-        Some(Failure::Verify(text)) => Err(text),
+        Some(LoadError::Verify(text)) => Err(text),
         Some(other) => panic!("{line}: {other:?}"),
         None => match log_settings(&config) {
-            Err(Failure::Verify(text)) => Err(text),
+            Err(LoadError::Verify(text)) => Err(text),
             Err(other) => panic!("{line}: {other:?}"),
             Ok(_) => validate(&config, &mut Vec::new()).map(|()| config),
         },
     }
 }
 
-fn misuse(line: &str) -> String {
-    match load(&words(line), &[]) {
-        Asked::Misuse(text) => text,
+fn usage_error(line: &str) -> String {
+    match load(&split_args(line), &[]) {
+        Invocation::UsageError(text) => text,
         other => panic!("{line}: {other:?}"),
     }
 }
 
 #[test]
-fn flags_are_gos() {
+fn flags_follow_go_syntax() {
     let config =
-        verdict("--name=a -data-dir b --pre-vote=false --strict-reconfig-check --name c --max-txn-ops 0x10").unwrap();
+        load_and_validate("--name=a -data-dir b --pre-vote=false --strict-reconfig-check --name c --max-txn-ops 0x10").unwrap();
     assert_eq!((config.name.as_str(), config.data_dir.as_str(), config.max_txn_ops), ("c", "b", 16));
     assert!(!config.pre_vote && config.strict_reconfig_check);
-    assert!(matches!(load(&words("--version"), &[]), Asked::Version));
-    assert_eq!(verdict("--version foo").unwrap_err(), "\"foo\" is not a valid flag");
-    assert!(matches!(load(&words("--help"), &[]), Asked::Help));
-    assert!(matches!(load(&words("-h --nonsense"), &[]), Asked::Help));
+    assert!(matches!(load(&split_args("--version"), &[]), Invocation::Version));
+    assert_eq!(load_and_validate("--version foo").unwrap_err(), "\"foo\" is not a valid flag");
+    assert!(matches!(load(&split_args("--help"), &[]), Invocation::Help));
+    assert!(matches!(load(&split_args("-h --nonsense"), &[]), Invocation::Help));
 }
 
 #[test]
-fn wrong_flags_have_gos_texts() {
+fn invalid_flags_return_go_errors() {
     for (line, text) in [
         ("--nonsense", "flag provided but not defined: -nonsense"),
         ("--max-txn-ops=x", "invalid value \"x\" for flag -max-txn-ops: parse error"),
@@ -76,26 +76,26 @@ fn wrong_flags_have_gos_texts() {
             "invalid value \"not-yet\" for flag -v2-deprecation: invalid value \"not-yet\"\nthe v2 store was removed in etcd 3.6; leave this flag out",
         ),
     ] {
-        assert_eq!(misuse(line), text, "{line}");
+        assert_eq!(usage_error(line), text, "{line}");
     }
 }
 
 #[test]
-fn a_flag_and_its_variable_together_are_refused() {
+fn flag_conflicts_with_its_env_var() {
     let l = loaded("--name=a", &[("ETCD_NAME", "b")]);
-    assert_eq!(l.failure, Some(Failure::Conflict { variable: "ETCD_NAME".into() }));
+    assert_eq!(l.failure, Some(LoadError::Conflict { variable: "ETCD_NAME".into() }));
     let l = loaded("--name=a", &[("ETCD_DATA_DIR", "d"), ("ETCD_WAL_DIR", ""), ("ETCD_NONSENSE", "1")]);
     assert_eq!((l.failure, l.config.data_dir.as_str(), l.config.wal_dir.as_str()), (None, "d", ""));
-    assert!(l.notes.iter().any(|n: &Note| n.message == "unrecognized environment variable"));
+    assert!(l.logs.iter().any(|n: &LogRecord| n.message == "unrecognized environment variable"));
     let l = loaded("", &[("ETCD_MAX_TXN_OPS", "x")]);
-    assert_eq!(l.failure, Some(Failure::Verify("invalid value \"x\" for ETCD_MAX_TXN_OPS: parse error".into())));
+    assert_eq!(l.failure, Some(LoadError::Verify("invalid value \"x\" for ETCD_MAX_TXN_OPS: parse error".into())));
 }
 
 #[test]
-fn a_file_alone_decides() {
-    let folder = std::env::temp_dir().join(format!("oxetcd-config-{}", std::process::id()));
-    std::fs::create_dir_all(&folder).unwrap();
-    let path = folder.join("etcd.yaml");
+fn config_file_overrides_flags_and_env() {
+    let dir = std::env::temp_dir().join(format!("oxetcd-config-{}", std::process::id()));
+    std::fs::create_dir_all(&dir).unwrap();
+    let path = dir.join("etcd.yaml");
     let text = "Name: from-file\nmax-txn-ops: 7\nlog-outputs: [stderr]\nwatch-progress-notify-interval: 5000000000\nunknown: 1\n";
     std::fs::write(&path, text).unwrap();
     let l = loaded(&format!("--name=a --config-file={}", path.display()), &[("ETCD_MAX_TXN_OPS", "9")]);
@@ -103,16 +103,16 @@ fn a_file_alone_decides() {
     assert_eq!(l.config.progress_interval(), Duration::from_secs(5));
     std::fs::write(&path, "grpc-keepalive-timeout: soon\n").unwrap();
     let l = loaded(&format!("--config-file={}", path.display()), &[]);
-    assert!(matches!(&l.failure, Some(Failure::Verify(t)) if t.contains("cannot unmarshal string")), "{:?}", l.failure);
-    std::fs::remove_dir_all(folder).unwrap();
+    assert!(matches!(&l.failure, Some(LoadError::Verify(t)) if t.contains("cannot unmarshal string")), "{:?}", l.failure);
+    std::fs::remove_dir_all(dir).unwrap();
 }
 
 #[test]
-fn every_bad_configuration_is_refused_with_cause_and_cure() {
-    let own = "--listen-client-urls=http://127.0.0.1:1";
+fn invalid_configs_are_rejected() {
+    let listen_flag = "--listen-client-urls=http://127.0.0.1:1";
     for (line, text) in [
         ("extra", "\"extra\" is not a valid flag"),
-        (own, "--advertise-client-urls is required when --listen-client-urls is set explicitly"),
+        (listen_flag, "--advertise-client-urls is required when --listen-client-urls is set explicitly"),
         ("--logger=x", "unknown logger option \"x\""),
         ("--log-format=x", "unknown log format: x, supported values json, console"),
         ("--log-outputs=default,stdout", "multi logoutput for \"default\" is not supported yet"),
@@ -210,29 +210,29 @@ fn every_bad_configuration_is_refused_with_cause_and_cure() {
         ("--discovery-token=t --discovery-endpoints=a:1,", "--discovery-endpoints must not contain empty endpoints"),
         ("--listen-peer-urls=http://example.com:1", "expected IP in URL for binding (http://example.com:1)"),
     ] {
-        assert_eq!(verdict(line).unwrap_err(), text, "{line}");
+        assert_eq!(load_and_validate(line).unwrap_err(), text, "{line}");
     }
 }
 
 #[test]
 fn the_local_member_must_be_in_its_initial_cluster() {
-    let founders = |config: &Config| {
-        let named = initial_members(config)?;
-        verify_founders(config, &named).map(|()| pairs(&named))
+    let bootstrap = |config: &Config| {
+        let members = initial_members(config)?;
+        verify_bootstrap(config, &members).map(|()| format_urls_map(&members))
     };
-    let of = |line: &str| founders(&verdict(line).unwrap());
+    let check = |line: &str| bootstrap(&load_and_validate(line).unwrap());
     let one = |name: &str| Ok(format!("{name}=http://localhost:2380"));
-    assert_eq!(of(""), one("default"));
-    assert_eq!(of("--name=x"), one("x"));
+    assert_eq!(check(""), one("default"));
+    assert_eq!(check("--name=x"), one("x"));
     assert_eq!(
-        of("--name=x --initial-cluster=y=http://localhost:2380").unwrap_err(),
+        check("--name=x --initial-cluster=y=http://localhost:2380").unwrap_err(),
         "couldn't find local name \"x\" in the initial cluster configuration"
     );
     assert_eq!(
-        of("--name=x --initial-cluster=x=http://127.0.0.1:1").unwrap_err(),
+        check("--name=x --initial-cluster=x=http://127.0.0.1:1").unwrap_err(),
         "--initial-cluster has x=http://127.0.0.1:1 but missing from --initial-advertise-peer-urls=http://localhost:2380 (resolved urls: \"http://localhost:2380\" != \"http://127.0.0.1:1\")"
     );
-    assert_eq!(of("--initial-cluster=default=http://localhost:2380,"), one("default"));
+    assert_eq!(check("--initial-cluster=default=http://localhost:2380,"), one("default"));
     for (line, text) in [
         ("--initial-cluster=", "couldn't find local name \"default\" in the initial cluster configuration"),
         (
@@ -244,29 +244,29 @@ fn the_local_member_must_be_in_its_initial_cluster() {
             "initial cluster b=http://localhost:2380,default=http://localhost:2380 has duplicate url",
         ),
     ] {
-        assert_eq!(of(line).unwrap_err(), text, "{line}");
+        assert_eq!(check(line).unwrap_err(), text, "{line}");
     }
     let padded = Config { initial_cluster: " default = http://localhost:2380".into(), ..Config::default() };
     let text = "couldn't find local name \"default\" in the initial cluster configuration";
-    assert_eq!(founders(&padded).unwrap_err(), text, "whitespace in names is preserved");
-    let several = of("--name=x --initial-cluster=x=http://localhost:2380,y=http://b:2,y=http://b:1").unwrap();
+    assert_eq!(bootstrap(&padded).unwrap_err(), text, "whitespace in names is preserved");
+    let several = check("--name=x --initial-cluster=x=http://localhost:2380,y=http://b:2,y=http://b:1").unwrap();
     assert_eq!(several, "x=http://localhost:2380,y=http://b:1,y=http://b:2");
-    assert!(of("--name=x --initial-cluster=x").unwrap_err().starts_with("error setting up initial cluster"));
+    assert!(check("--name=x --initial-cluster=x").unwrap_err().starts_with("error setting up initial cluster"));
 }
 
 #[test]
-fn intervals_and_limits_have_etcds_defaults() {
+fn defaults_match_go_etcd() {
     let config = Config::default();
     assert_eq!(config.min_lease_ttl(), 2);
     assert_eq!((config.quota_bytes(), config.compaction_batch()), (2 << 30, 1000));
     assert_eq!(config.auto_compaction(), Ok(None));
-    let config = verdict("--auto-compaction-retention=1 --quota-backend-bytes=-1").unwrap();
+    let config = load_and_validate("--auto-compaction-retention=1 --quota-backend-bytes=-1").unwrap();
     assert_eq!(config.auto_compaction(), Ok(Some(server::Policy::Periodic { period_ms: 3_600_000 })));
     assert_eq!(config.quota_bytes(), -1);
 }
 
 #[test]
-fn what_go_etcd_accepts_is_accepted() {
+fn accepts_edge_cases_that_go_etcd_accepts() {
     for line in [
         "--auth-token=",
         "--auth-token=simple,a=b",
@@ -280,14 +280,14 @@ fn what_go_etcd_accepts_is_accepted() {
         "--log-level=WARNING",
         "--log-level=dpanic",
     ] {
-        assert!(verdict(line).is_ok(), "{line}: {:?}", verdict(line));
+        assert!(load_and_validate(line).is_ok(), "{line}: {:?}", load_and_validate(line));
     }
 }
 
 #[test]
-fn any_request_limit_is_accepted_and_capped_at_what_can_be_replicated() {
-    assert_eq!(verdict("--max-request-bytes=335544320").unwrap().max_request_bytes, 320 << 20);
-    assert_eq!(verdict("--max-request-bytes=2147483647").unwrap().max_request_bytes, 511 << 20);
+fn max_request_bytes_is_capped() {
+    assert_eq!(load_and_validate("--max-request-bytes=335544320").unwrap().max_request_bytes, 320 << 20);
+    assert_eq!(load_and_validate("--max-request-bytes=2147483647").unwrap().max_request_bytes, 511 << 20);
 }
 
 #[test]
@@ -304,38 +304,38 @@ fn retention_is_decimal_or_a_duration_in_both_modes() {
         ("--auto-compaction-mode=revision --auto-compaction-retention=1000", revision(1000)),
         ("--auto-compaction-mode=revision --auto-compaction-retention=1h", revision(3_600_000_000_000)),
     ] {
-        assert_eq!(verdict(line).unwrap().auto_compaction(), Ok(policy), "{line}");
+        assert_eq!(load_and_validate(line).unwrap().auto_compaction(), Ok(policy), "{line}");
     }
 }
 
 #[test]
-fn the_log_is_what_the_settings_say_or_etcds_default() {
+fn log_settings_follow_flags_and_defaults() {
     let settings = |line: &str| log_settings(&loaded(line, &[]).config);
     assert_eq!(settings(""), Ok(Settings::default()));
     assert_eq!(settings("--log-level= --log-format="), Ok(Settings::default()));
     assert_eq!(log_settings(&Config { log_outputs: Vec::new(), ..Config::default() }), Ok(Settings::default()));
     assert_eq!(settings("--log-outputs=").unwrap().outputs, [""], "an empty output is kept as a file name");
-    assert_eq!(settings("--log-level=loud"), Err(Failure::Misuse("unrecognized level: \"loud\"".into())));
+    assert_eq!(settings("--log-level=loud"), Err(LoadError::Usage("unrecognized level: \"loud\"".into())));
     let console =
         Settings { outputs: vec!["a".into(), "b".into()], rotation: None, level: Level::DPanic, console: true };
     assert_eq!(settings("--log-outputs=b,a --log-level=DPANIC --log-format=console"), Ok(console));
 }
 
 #[test]
-fn files_are_read_as_gos_yaml_reads_them() {
+fn yaml_parsing_matches_go() {
     let read = |text: &str| {
         let mut config = Config::default();
         read_file(text, &mut config).map(|()| config)
     };
-    let named = |text: &str| read(text).map(|config| config.name);
-    assert_eq!(named("name: a\n---\nname: b\n"), Ok("a".into()));
-    assert_eq!(named("---\nname: a\n...\n: [\n"), Ok("a".into()));
-    for (text, why) in [
+    let read_name = |text: &str| read(text).map(|config| config.name);
+    assert_eq!(read_name("name: a\n---\nname: b\n"), Ok("a".into()));
+    assert_eq!(read_name("---\nname: a\n...\n: [\n"), Ok("a".into()));
+    for (text, expected) in [
         ("\tname: x", "found character that cannot start any token"),
         ("name: x\n\tpre-vote: true", "line 2: found a tab character that violates indentation"),
     ] {
-        let why = format!("error converting YAML to JSON: yaml: {why}");
-        assert_eq!(named(text), Err(Failure::Verify(why)), "{text:?}");
+        let expected = format!("error converting YAML to JSON: yaml: {expected}");
+        assert_eq!(read_name(text), Err(LoadError::Verify(expected)), "{text:?}");
     }
     let config = read(
         "auto-compaction-retention: ''\nlog-level: ''\nlog-format: ''\nlog-outputs: []\nauth-token: ''\ncors: ''\n\
@@ -347,7 +347,7 @@ fn files_are_read_as_gos_yaml_reads_them() {
     assert_eq!(validate(&config, &mut Vec::new()), Ok(()));
     assert_eq!(config.cors, ["*"]);
     let cors = "unexpected error setting up cors: URL scheme must be http, https, unix, or unixs: foo";
-    assert_eq!(named("cors: foo"), Err(Failure::Print(cors.into())));
+    assert_eq!(read_name("cors: foo"), Err(LoadError::Print(cors.into())));
     let negative = read("compact-hash-check-time: -1000000000\n").unwrap();
     let text = "--compact-hash-check-time must be >0 (set to -1s)";
     assert_eq!(validate(&negative, &mut Vec::new()).unwrap_err(), text);
@@ -362,7 +362,7 @@ fn help_names_every_flag() {
 }
 
 /// Returns a non-default value for the flag, in command-line syntax and in YAML.
-fn another(flag: &table::Flag) -> (&'static str, String) {
+fn non_default_value(flag: &table::Flag) -> (&'static str, String) {
     use table::Slot;
     let text = |text: &'static str| (text, format!("'{text}'"));
     match flag.slot {
@@ -385,10 +385,10 @@ fn another(flag: &table::Flag) -> (&'static str, String) {
 
 /// A flag, its environment variable and its file key must produce the same configuration, apart from derived defaults.
 #[test]
-fn every_setting_comes_by_flag_by_variable_and_by_file_alike() {
+fn flag_env_var_and_file_key_are_equivalent() {
     let path = std::env::temp_dir().join(format!("oxetcd-every-{}.yaml", std::process::id()));
     for flag in table::FLAGS {
-        let (value, in_file) = another(flag);
+        let (value, in_file) = non_default_value(flag);
         let mut expected = Config::default();
         flag.set(&mut expected, value).unwrap();
         // Ignore derived values: the initial cluster depends on discovery and the member name, and setting the client listen URLs clears the advertised ones.
@@ -406,7 +406,7 @@ fn every_setting_comes_by_flag_by_variable_and_by_file_alike() {
         if !flag.name.is_empty() {
             let by_flag = loaded(&format!("--{}={value}", flag.name), &[]);
             assert_eq!((by_flag.failure, field(&by_flag.config)), (None, field(&expected)), "--{}", flag.name);
-            let variable = variable_of(flag.name);
+            let variable = flag_to_env(flag.name);
             let by_variable = loaded("", &[(&variable, value)]);
             assert_eq!((by_variable.failure, field(&by_variable.config)), (None, field(&expected)), "{variable}");
         }
@@ -425,33 +425,33 @@ fn every_setting_comes_by_flag_by_variable_and_by_file_alike() {
 }
 
 #[test]
-fn deprecated_flags_are_warned_of_and_those_of_the_distant_past_dropped() {
-    let told = |line: &str, variables: &[(&str, &str)]| {
-        let notes = loaded(line, variables).notes.into_iter();
-        notes.map(|note| (note.level, note.message)).collect::<Vec<_>>()
+fn deprecated_and_obsolete_flags_log_warnings() {
+    let logs_for = |line: &str, variables: &[(&str, &str)]| {
+        let logs = loaded(line, variables).logs.into_iter();
+        logs.map(|record| (record.level, record.message)).collect::<Vec<_>>()
     };
     let warns = |text: &str| vec![(Level::Warn, text.to_owned())];
     let snapshots = "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.";
-    assert_eq!(told("--max-snapshots=5", &[]), warns(snapshots));
-    assert_eq!(told("", &[("ETCD_MAX_SNAPSHOTS", "3")])[1..], warns(snapshots)[..]);
+    assert_eq!(logs_for("--max-snapshots=5", &[]), warns(snapshots));
+    assert_eq!(logs_for("", &[("ETCD_MAX_SNAPSHOTS", "3")])[1..], warns(snapshots)[..]);
     let path = std::env::temp_dir().join(format!("oxetcd-deprecated-{}.yaml", std::process::id()));
     std::fs::write(&path, "max-snapshots: 5\n").unwrap();
-    assert_eq!(told(&format!("--config-file={}", path.display()), &[])[1..], warns(snapshots)[..]);
+    assert_eq!(logs_for(&format!("--config-file={}", path.display()), &[])[1..], warns(snapshots)[..]);
     std::fs::remove_file(path).unwrap();
     let v2 = "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, ignoring user input.";
-    assert_eq!(told("--v2-deprecation=gone", &[]), warns(v2));
-    let dropping = told("--v2-deprecation=write-only-drop-data", &[]);
+    assert_eq!(logs_for("--v2-deprecation=gone", &[]), warns(v2));
+    let dropping = logs_for("--v2-deprecation=write-only-drop-data", &[]);
     assert!(dropping[0].1 == v2 && dropping[1].1.contains("discarded"), "{dropping:?}");
     for ignored in table::IGNORED {
-        assert_eq!(told(&format!("--{ignored}"), &[]), warns("flag is no longer supported"), "{ignored}");
+        assert_eq!(logs_for(&format!("--{ignored}"), &[]), warns("flag is no longer supported"), "{ignored}");
     }
     let raised = "raft-read-timeout increased to minimum value: 5s";
-    assert_eq!(told("--raft-read-timeout=1s", &[]), [(Level::Info, raised.to_owned())]);
-    assert_eq!(told("", &[]), []);
+    assert_eq!(logs_for("--raft-read-timeout=1s", &[]), [(Level::Info, raised.to_owned())]);
+    assert_eq!(logs_for("", &[]), []);
 }
 
 /// Loads a configuration file. `name` makes its path unique among the tests.
-fn from_yaml(name: &str, text: &str) -> Loaded {
+fn from_yaml(name: &str, text: &str) -> LoadedConfig {
     let path = std::env::temp_dir().join(format!("oxetcd-{name}-{}.yaml", std::process::id()));
     std::fs::write(&path, text).unwrap();
     let loaded = loaded(&format!("--config-file={}", path.display()), &[]);
@@ -460,13 +460,13 @@ fn from_yaml(name: &str, text: &str) -> Loaded {
 }
 
 /// Returns the values of the fields of each warning.
-fn warnings(loaded: &Loaded) -> Vec<String> {
-    let fields = |note: &Note| {
-        let mut values: Vec<_> = note.fields.iter().map(|(name, value)| format!("{name}={value}")).collect();
+fn warnings(loaded: &LoadedConfig) -> Vec<String> {
+    let fields = |record: &LogRecord| {
+        let mut values: Vec<_> = record.fields.iter().map(|(name, value)| format!("{name}={value}")).collect();
         values.sort();
         values.join(" ").replace('"', "")
     };
-    loaded.notes.iter().filter(|note| note.level == Level::Warn).map(fields).collect()
+    loaded.logs.iter().filter(|record| record.level == Level::Warn).map(fields).collect()
 }
 
 #[test]
@@ -474,7 +474,7 @@ fn removed_flags_take_effect_as_flags_variables_and_keys() {
     for removed in REMOVED {
         let (current, value, in_file) = match removed.successor {
             Successor::Flag(name) => {
-                let (value, in_file) = another(table::Flag::named(name).unwrap());
+                let (value, in_file) = non_default_value(table::Flag::lookup(name).unwrap());
                 (format!("--{name}={value}"), value, in_file)
             }
             Successor::Gate(gate) => (format!("--feature-gates={gate:?}=true"), "true", "true".into()),
@@ -485,15 +485,15 @@ fn removed_flags_take_effect_as_flags_variables_and_keys() {
         for old in [
             loaded(&format!("--{name}={value}"), &[]),
             loaded(&format!("--{name}={value} {current}"), &[]),
-            loaded("", &[(&variable_of(name), value)]),
+            loaded("", &[(&flag_to_env(name), value)]),
             from_yaml("removed", &format!("{name}: {in_file}")),
         ] {
             assert_eq!((&old.failure, &old.config), (&None, &expected), "{name}");
-            assert_eq!(warnings(&old).len(), 1, "{name}: {:?}", old.notes);
+            assert_eq!(warnings(&old).len(), 1, "{name}: {:?}", old.logs);
         }
     }
     let line = "--experimental-initial-corrupt-check --experimental-watch-progress-notify-interval 5s --proxy off";
-    let kubeadm = verdict(line).unwrap();
+    let kubeadm = load_and_validate(line).unwrap();
     assert!(kubeadm.enabled(Gate::InitialCorruptCheck) && kubeadm.progress_interval() == Duration::from_secs(5));
     // 3.5 and 3.6 spell this key differently from its flag.
     assert_eq!(from_yaml("removed", "experimental-snapshot-catch-up-entries: 7").config.snapshot_catchup_entries, 7);
@@ -501,9 +501,9 @@ fn removed_flags_take_effect_as_flags_variables_and_keys() {
 
 #[test]
 fn old_and_new_spellings_must_agree() {
-    let conflict = |loaded: Loaded, both: &str| {
+    let conflict = |loaded: LoadedConfig, both: &str| {
         let text = format!("{both} are the same setting but have different values; remove one of them");
-        assert_eq!(loaded.failure, Some(Failure::Verify(text)));
+        assert_eq!(loaded.failure, Some(LoadError::Verify(text)));
     };
     conflict(
         loaded("--experimental-compaction-batch-limit=1 --compaction-batch-limit=2", &[]),
@@ -517,14 +517,14 @@ fn old_and_new_spellings_must_agree() {
         from_yaml("conflict", "client-cert-auth: true\nclient-transport-security: {client-cert-auth: false}"),
         "client-cert-auth and client-transport-security.client-cert-auth",
     );
-    let stage = verdict("--experimental-initial-corrupt-check=false --feature-gates=AllAlpha=true").unwrap();
+    let stage = load_and_validate("--experimental-initial-corrupt-check=false --feature-gates=AllAlpha=true").unwrap();
     assert!(!stage.enabled(Gate::InitialCorruptCheck) && stage.enabled(Gate::CompactHashCheck));
-    assert_eq!(verdict("--debug --log-level=warn").unwrap().log_level, "warn");
+    assert_eq!(load_and_validate("--debug --log-level=warn").unwrap().log_level, "warn");
     assert_eq!(from_yaml("conflict", "log-output: default\nlog-outputs: [stdout]").config.log_outputs, ["stdout"]);
 }
 
 #[test]
-fn leftovers_that_go_ignores_do_not_prevent_the_start_or_override_current_settings() {
+fn stale_settings_do_not_block_startup_or_override_current_ones() {
     for (with_leftover, flags) in [
         (loaded("", &[("ETCD_DEBUG", "no")]), ""),
         (loaded("--log-outputs=stderr", &[("ETCD_LOG_OUTPUT", "default")]), "--log-outputs=stderr"),
@@ -533,16 +533,16 @@ fn leftovers_that_go_ignores_do_not_prevent_the_start_or_override_current_settin
         (from_yaml("leftover", "client-transport-security: {client-cert-auth: false, ca-file: a}"), ""),
     ] {
         assert_eq!((&with_leftover.failure, &with_leftover.config), (&None, &loaded(flags, &[]).config));
-        assert_eq!(warnings(&with_leftover).len(), 1, "{:?}", with_leftover.notes);
+        assert_eq!(warnings(&with_leftover).len(), 1, "{:?}", with_leftover.logs);
     }
 }
 
 #[test]
 fn removed_features_name_their_replacement() {
-    assert!(misuse("--enable-v2").ends_with("use the v3 API, over gRPC or as JSON under /v3/"));
-    assert!(misuse("--proxy=on").contains("etcd grpc-proxy start"));
-    assert!(misuse("--discovery https://a/b").contains("--discovery-endpoints"));
-    assert!(misuse("--experimental-corrupt-check-time=x").starts_with("invalid value \"x\" for flag -experimental-"));
+    assert!(usage_error("--enable-v2").ends_with("use the v3 API, over gRPC or as JSON under /v3/"));
+    assert!(usage_error("--proxy=on").contains("etcd grpc-proxy start"));
+    assert!(usage_error("--discovery https://a/b").contains("--discovery-endpoints"));
+    assert!(usage_error("--experimental-corrupt-check-time=x").starts_with("invalid value \"x\" for flag -experimental-"));
     // These only warn, because Go etcd 3.7 starts when they are set.
     for old in [loaded("", &[("ETCD_ENABLE_V2", "true")]), from_yaml("features", "enable-v2: true")] {
         assert!(old.failure.is_none() && warnings(&old)[0].contains("use the v3 API"), "{old:?}");
@@ -553,8 +553,8 @@ fn removed_features_name_their_replacement() {
 fn every_flag_name_is_accepted_as_a_top_level_key() {
     let is_never_guessed = |flag: &table::Flag| flag.section == table::Section::Unsafe || flag.name == "v2-deprecation";
     for flag in table::FLAGS.iter().filter(|flag| !flag.name.is_empty()) {
-        let (value, in_file) = another(flag);
-        for key in [flag.name.to_owned(), variable_of(flag.name)] {
+        let (value, in_file) = non_default_value(flag);
+        for key in [flag.name.to_owned(), flag_to_env(flag.name)] {
             let (mut expected, mut config) = (Config::default(), Config::default());
             if key.eq_ignore_ascii_case(flag.key) || !is_never_guessed(flag) {
                 flag.set(&mut expected, value).unwrap();
@@ -612,21 +612,21 @@ fn unclear_keys_are_ignored_with_a_warning() {
 #[test]
 fn security_settings_that_cannot_be_applied_prevent_the_start() {
     for text in ["client-cert-auth: maybe", "peer-transport-security:\nclient-cert-auth: true"] {
-        assert!(matches!(from_yaml("security", text).failure, Some(Failure::Verify(_))), "{text}");
+        assert!(matches!(from_yaml("security", text).failure, Some(LoadError::Verify(_))), "{text}");
     }
-    let beside = loaded("--config-file=/dev/null --client-cert-auth", &[("ETCD_TRUSTED_CA_FILE", "a"), ("HOME", "b")]);
-    assert_eq!(warnings(&beside), ["ignored=[--client-cert-auth,ETCD_TRUSTED_CA_FILE]"]);
+    let with_file = loaded("--config-file=/dev/null --client-cert-auth", &[("ETCD_TRUSTED_CA_FILE", "a"), ("HOME", "b")]);
+    assert_eq!(warnings(&with_file), ["ignored=[--client-cert-auth,ETCD_TRUSTED_CA_FILE]"]);
 }
 
 #[test]
 fn a_misspelled_key_does_not_move_a_member_away_from_its_wal() {
-    let folder = std::env::temp_dir().join(format!("oxetcd-moved-{}", std::process::id()));
-    let text = format!("data-dir: {}\nwal_dir: elsewhere", folder.display());
+    let dir = std::env::temp_dir().join(format!("oxetcd-moved-{}", std::process::id()));
+    let text = format!("data-dir: {}\nwal_dir: elsewhere", dir.display());
     assert_eq!(from_yaml("moved", &text).config.wal_dir, "elsewhere");
-    std::fs::create_dir_all(folder.join("member/wal")).unwrap();
-    std::fs::write(folder.join("member/wal/0.wal"), "").unwrap();
+    std::fs::create_dir_all(dir.join("member/wal")).unwrap();
+    std::fs::write(dir.join("member/wal/0.wal"), "").unwrap();
     assert_eq!(from_yaml("moved", &text).config.wal_dir, "");
-    std::fs::remove_dir_all(folder).unwrap();
+    std::fs::remove_dir_all(dir).unwrap();
 }
 
 #[test]

@@ -38,11 +38,11 @@ const SUITES: &[&str] = &[
 ///
 /// # Errors
 /// Fails if a version is unknown, the minimum exceeds the maximum, or cipher suites are set while only TLS 1.3 is enabled.
-pub fn versions(config: &Config) -> Result<(), String> {
-    let (least, most) = (&config.tls_min_version, &config.tls_max_version);
-    let (min, max) = (version(least)?, version(most)?);
+pub fn check_versions(config: &Config) -> Result<(), String> {
+    let (min_name, max_name) = (&config.tls_min_version, &config.tls_max_version);
+    let (min, max) = (version(min_name)?, version(max_name)?);
     if max != 0 && min > max {
-        return Err(format!("min version ({least}) is greater than max version ({most})"));
+        return Err(format!("min version ({min_name}) is greater than max version ({max_name})"));
     }
     if min == TLS13 && !config.cipher_suites.is_empty() {
         return Err("cipher suites cannot be configured when only TLS1.3 is enabled".into());
@@ -54,7 +54,7 @@ pub fn versions(config: &Config) -> Result<(), String> {
 ///
 /// # Errors
 /// Returns Go etcd's message for the first unknown suite.
-pub fn cipher_suites(config: &Config) -> Result<(), String> {
+pub fn check_cipher_suites(config: &Config) -> Result<(), String> {
     match config.cipher_suites.iter().find(|suite| !SUITES.contains(&suite.as_str())) {
         Some(suite) => Err(format!("unexpected TLS cipher suite {}", quote(suite))),
         None => Ok(()),

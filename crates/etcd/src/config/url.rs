@@ -3,6 +3,6 @@
 pub use go::{MemberUrl as Url, Scheme};
 
 /// Joins URLs with commas, as in a flag value.
-pub fn joined(urls: &[Url]) -> String {
+pub fn join_urls(urls: &[Url]) -> String {
     urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")
 }

@@ -1,11 +1,11 @@
 //! Configuration validation, with the same order of checks and the same messages as Go etcd (`server/embed/config.go`).
 
-use super::cli::Failure;
+use super::cli::LoadError;
 use super::gates::Gate;
 use super::table::Config;
 use super::tls;
-use super::url::{Scheme, Url, joined};
-use crate::logging::{JOURNAL, Level, Note, Rotation, Settings};
+use super::url::{Scheme, Url, join_urls};
+use crate::logging::{JOURNAL, Level, LogRecord, Rotation, Settings};
 use go::{format_duration, format_nanoseconds, quote, quote_all};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,25 +19,25 @@ const RECOMMENDED_REQUEST: u64 = 10 << 20;
 ///
 /// # Errors
 /// Returns the first error, which the caller logs as `failed to verify flags`.
-pub fn validate(config: &Config, notes: &mut Vec<Note>) -> Result<(), String> {
-    let served = [
+pub fn validate(config: &Config, logs: &mut Vec<LogRecord>) -> Result<(), String> {
+    let listen_urls = [
         &config.listen_peer_urls,
         &config.listen_client_urls,
         &config.listen_client_http_urls,
         &config.listen_metrics_urls,
     ];
-    served.into_iter().flatten().try_for_each(listen_url)?;
-    advertised(config)?;
+    listen_urls.into_iter().flatten().try_for_each(check_listen_url)?;
+    check_advertised_urls(config)?;
     if !["new", "existing"].contains(&config.initial_cluster_state.as_str()) {
         return Err(format!("unexpected clusterState {}", quote(&config.initial_cluster_state)));
     }
-    discovery(config)?;
-    timing(config)?;
+    check_discovery(config)?;
+    check_raft_timing(config)?;
     if config.advertise_client_urls.is_empty() {
         return Err("--advertise-client-urls is required when --listen-client-urls is set explicitly".into());
     }
-    config.compacts_by_time()?;
-    tracing(config)?;
+    config.is_periodic_compaction()?;
+    check_tracing(config)?;
     if config.enabled(Gate::LeaseCheckpointPersist) && !config.enabled(Gate::LeaseCheckpoint) {
         return Err(
             "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint".into()
@@ -47,16 +47,16 @@ pub fn validate(config: &Config, notes: &mut Vec<Note>) -> Result<(), String> {
         let given = format_nanoseconds(config.compact_hash_check_time);
         return Err(format!("--compact-hash-check-time must be >0 (set to {given})"));
     }
-    tls::versions(config)?;
+    tls::check_versions(config)?;
     // Go etcd detects the following errors later, during startup.
-    ports(config)?;
+    check_ports(config)?;
     config.auto_compaction()?;
-    tls::cipher_suites(config)?;
-    auth_token(&config.auth_token)?;
+    tls::check_cipher_suites(config)?;
+    check_auth_token(&config.auth_token)?;
     if config.max_learners < 0 {
         return Err("membership: too many learner members in cluster".into());
     }
-    warnings(config, notes);
+    add_warnings(config, logs);
     Ok(())
 }
 
@@ -64,32 +64,32 @@ pub fn validate(config: &Config, notes: &mut Vec<Note>) -> Result<(), String> {
 ///
 /// # Errors
 /// Returns the first invalid logging setting. An invalid level exits with code 2, because Go etcd panics on it.
-pub fn log_settings(config: &Config) -> Result<Settings, Failure> {
-    let refused = |text: String| Err(Failure::Verify(text));
+pub fn log_settings(config: &Config) -> Result<Settings, LoadError> {
+    let reject = |text: String| Err(LoadError::Verify(text));
     match config.logger.as_str() {
         "zap" => {}
-        "capnslog" => return refused("--logger=capnslog is removed in v3.5".into()),
-        other => return refused(format!("unknown logger option {}", quote(other))),
+        "capnslog" => return reject("--logger=capnslog is removed in v3.5".into()),
+        other => return reject(format!("unknown logger option {}", quote(other))),
     }
     let outputs = &config.log_outputs;
     if outputs.len() > 1 && outputs.iter().any(|o| o == DEFAULT_OUTPUT) {
-        return refused("multi logoutput for \"default\" is not supported yet".into());
+        return reject("multi logoutput for \"default\" is not supported yet".into());
     }
-    let rotation = if config.enable_log_rotation { Some(rotation(config).map_err(Failure::Verify)?) } else { None };
+    let rotation = if config.enable_log_rotation { Some(rotation(config).map_err(LoadError::Verify)?) } else { None };
     if outputs.len() > 1 && outputs.iter().any(|o| o == JOURNAL) {
-        return refused(format!(
+        return reject(format!(
             "running with {JOURNAL} but other '--log-outputs' values ({}) are configured with 'default'; override \
              'default' value with something else",
             quote_all(outputs)
         ));
     }
     let Some(level) = Level::parse(&config.log_level) else {
-        return Err(Failure::Misuse(format!("unrecognized level: {}", quote(&config.log_level))));
+        return Err(LoadError::Usage(format!("unrecognized level: {}", quote(&config.log_level))));
     };
     let console = match config.log_format.as_str() {
         "json" | "" => false,
         "console" => true,
-        other => return refused(format!("unknown log format: {other}, supported values json, console")),
+        other => return reject(format!("unknown log format: {other}, supported values json, console")),
     };
     let outputs = if outputs.is_empty() { vec![DEFAULT_OUTPUT.into()] } else { outputs.clone() };
     Ok(Settings { outputs, rotation, level, console })
@@ -107,46 +107,46 @@ fn rotation(config: &Config) -> Result<Rotation, String> {
 }
 
 /// Validates the sampling rate if distributed tracing is enabled.
-fn tracing(config: &Config) -> Result<(), String> {
-    let wrong = |why: &str| Err(format!("distributed tracing configurition is not valid: ({why})"));
+fn check_tracing(config: &Config) -> Result<(), String> {
+    let invalid = |reason: &str| Err(format!("distributed tracing configurition is not valid: ({reason})"));
     match config.distributed_tracing_sampling_rate {
         _ if !config.enable_distributed_tracing => Ok(()),
-        rate if rate < 0 => wrong("tracing sampling rate must be positive"),
-        rate if rate > 1_000_000 => wrong("tracing sampling rate must be less than 1000000"),
+        rate if rate < 0 => invalid("tracing sampling rate must be positive"),
+        rate if rate > 1_000_000 => invalid("tracing sampling rate must be less than 1000000"),
         _ => Ok(()),
     }
 }
 
-fn listen_url(url: &Url) -> Result<(), String> {
-    let named = !matches!(url.scheme, Scheme::Unix | Scheme::Unixs)
+fn check_listen_url(url: &Url) -> Result<(), String> {
+    let is_hostname = !matches!(url.scheme, Scheme::Unix | Scheme::Unixs)
         && url.host != "localhost"
         && url.host.parse::<IpAddr>().is_err();
-    if named { Err(format!("expected IP in URL for binding ({url})")) } else { Ok(()) }
+    if is_hostname { Err(format!("expected IP in URL for binding ({url})")) } else { Ok(()) }
 }
 
-fn advertised(config: &Config) -> Result<(), String> {
-    let bare = |url: &&Url| matches!(url.scheme, Scheme::Http | Scheme::Https) && url.host.is_empty();
-    if let Some(url) = config.initial_advertise_peer_urls.iter().find(bare) {
+fn check_advertised_urls(config: &Config) -> Result<(), String> {
+    let has_empty_host = |url: &&Url| matches!(url.scheme, Scheme::Http | Scheme::Https) && url.host.is_empty();
+    if let Some(url) = config.initial_advertise_peer_urls.iter().find(has_empty_host) {
         return Err(format!(
             "--initial-advertise-peer-urls {} must be \"host:port\" (unexpected empty host ({url}))",
-            quote(joined(&config.initial_advertise_peer_urls))
+            quote(join_urls(&config.initial_advertise_peer_urls))
         ));
     }
-    if let Some(url) = config.advertise_client_urls.iter().find(bare) {
+    if let Some(url) = config.advertise_client_urls.iter().find(has_empty_host) {
         return Err(format!(
             "--advertise-client-urls {} must be in the format \"host:port\", \"unix:/path/to/socket\" or \
              \"unixs:/path/to/socket\" (unexpected empty host ({url}))",
-            quote(joined(&config.advertise_client_urls))
+            quote(join_urls(&config.advertise_client_urls))
         ));
     }
     Ok(())
 }
 
 /// Checks that at most one bootstrap method is configured, and that its settings are complete.
-fn discovery(config: &Config) -> Result<(), String> {
-    let ways =
+fn check_discovery(config: &Config) -> Result<(), String> {
+    let methods =
         [!config.initial_cluster.is_empty(), !config.discovery_srv.is_empty(), !config.discovery_endpoints.is_empty()];
-    if ways.into_iter().filter(|given| *given).count() > 1 {
+    if methods.into_iter().filter(|given| *given).count() > 1 {
         return Err(
             "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery-endpoints\" or \
              \"discovery-srv\""
@@ -162,14 +162,14 @@ fn discovery(config: &Config) -> Result<(), String> {
     }
 }
 
-fn ports(config: &Config) -> Result<(), String> {
+fn check_ports(config: &Config) -> Result<(), String> {
     let mut urls = config.listen_peer_urls.iter().chain(&config.listen_client_urls);
-    let wrong = urls.find(|u| u.socket_path().is_none() && !u.has_port());
-    wrong.map_or(Ok(()), |u| Err(format!("listen tcp: address {}: invalid port", u.port_text().unwrap_or_default())))
+    let invalid = urls.find(|u| u.socket_path().is_none() && !u.has_port());
+    invalid.map_or(Ok(()), |u| Err(format!("listen tcp: address {}: invalid port", u.port_text().unwrap_or_default())))
 }
 
 /// Validates the syntax of `--auth-token`: `type[,option=value...]`. An empty value disables tokens.
-fn auth_token(text: &str) -> Result<(), String> {
+fn check_auth_token(text: &str) -> Result<(), String> {
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
     let mut options = std::collections::BTreeSet::new();
@@ -184,7 +184,7 @@ fn auth_token(text: &str) -> Result<(), String> {
     }
 }
 
-fn timing(config: &Config) -> Result<(), String> {
+fn check_raft_timing(config: &Config) -> Result<(), String> {
     let (heartbeat, election) = (config.heartbeat_interval, config.election_timeout);
     if heartbeat == 0 {
         return Err("--heartbeat-interval must be >0 (set to 0ms)".into());
@@ -205,8 +205,8 @@ fn timing(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-fn warnings(config: &Config, notes: &mut Vec<Note>) {
-    let mut warn = |text: &str| notes.push(Note::new(Level::Warn, text));
+fn add_warnings(config: &Config, logs: &mut Vec<LogRecord>) {
+    let mut warn = |text: &str| logs.push(LogRecord::new(Level::Warn, text));
     if config.listen_client_http_urls.is_empty() {
         warn("Running http and grpc server on single port. This is not recommended for production.");
     }
@@ -228,12 +228,12 @@ fn warnings(config: &Config, notes: &mut Vec<Note>) {
         warn(&format!("--watch-progress-notify-interval={} is short", format_duration(config.progress_interval())));
     }
     if config.data_dir.is_empty() {
-        let note = Note::new(Level::Warn, "'data-dir' was empty; using default");
-        notes.push(note.text("data-dir", &config.data_path().display().to_string()));
+        let record = LogRecord::new(Level::Warn, "'data-dir' was empty; using default");
+        logs.push(record.with_str("data-dir", &config.data_path().display().to_string()));
     }
     if config.name == super::table::DEFAULT_NAME {
         let text = "it isn't recommended to use default name, please set a value for --name. Note that etcd might run \
                     into issue when multiple members have the same default name";
-        notes.push(Note::new(Level::Warn, text).text("name", &config.name));
+        logs.push(LogRecord::new(Level::Warn, text).with_str("name", &config.name));
     }
 }

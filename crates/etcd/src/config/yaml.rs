@@ -4,13 +4,13 @@
 //! It also accepts values of the wrong type that are valid for the flag, such as `10m` for a duration. A second pass
 //! handles the keys that Go ignores: each is applied if its meaning is clear (see `keys`), and each causes a warning.
 
-use super::cli::Failure;
-use super::has_log;
-use super::keys::{self, Meaning};
+use super::cli::LoadError;
+use super::has_wal;
+use super::keys::{self, KeyMatch};
 use super::removed::{Sources, Successor, not_applied};
 use super::table::{Config, FLAGS, Flag, Section, Slot};
 use super::yaml_lines;
-use crate::logging::{Level, Note};
+use crate::logging::{Level, LogRecord};
 use serde_json::{Map, Value};
 use serde_saphyr::DuplicateKeyPolicy;
 
@@ -18,52 +18,52 @@ use serde_saphyr::DuplicateKeyPolicy;
 ///
 /// # Errors
 /// Returns the first error in the file, with Go etcd's message where one exists.
-pub fn read(text: &str, config: &mut Config) -> Result<(), Failure> {
-    read_given(text, config, &mut Vec::new()).map(drop)
+pub fn read(text: &str, config: &mut Config) -> Result<(), LoadError> {
+    read_with_sources(text, config, &mut Vec::new()).map(drop)
 }
 
 /// Applies the file's settings like [`read`], appends warnings to `logs`, and returns which settings the file contains.
 ///
 /// # Errors
 /// Returns the first error in the file.
-pub fn read_given(text: &str, config: &mut Config, notes: &mut Vec<Note>) -> Result<Sources, Failure> {
+pub fn read_with_sources(text: &str, config: &mut Config, logs: &mut Vec<LogRecord>) -> Result<Sources, LoadError> {
     let options = serde_saphyr::options! {
         duplicate_keys: DuplicateKeyPolicy::LastWins,
         legacy_octal_numbers: true,
         with_snippet: false,
     };
     let text = yaml_lines::first_document(text);
-    if let Some((line, why)) = yaml_lines::stray_tab(text) {
-        let place = if line == 0 { String::new() } else { format!(" line {}:", line + 1) };
-        return Err(Failure::Verify(format!("error converting YAML to JSON: yaml:{place} {why}")));
+    if let Some((line, reason)) = yaml_lines::find_tab_indent(text) {
+        let location = if line == 0 { String::new() } else { format!(" line {}:", line + 1) };
+        return Err(LoadError::Verify(format!("error converting YAML to JSON: yaml:{location} {reason}")));
     }
     let document: Value = if text.trim().is_empty() {
         Value::Null
     } else {
         serde_saphyr::from_str_with_options(text, options).map_err(|e| {
             let line = e.location().map_or(0, |l| l.line());
-            Failure::Verify(format!("error converting YAML to JSON: yaml: line {line}: {e}"))
+            LoadError::Verify(format!("error converting YAML to JSON: yaml: line {line}: {e}"))
         })?
     };
     match document {
         Value::Null => Ok(Sources::default()),
         Value::Object(settings) => {
-            let mut reader = Reader { config, notes, sources: Sources::default(), unknown: Vec::new() };
+            let mut reader = Reader { config, logs, sources: Sources::default(), unknown: Vec::new() };
             reader.known_keys(&settings, "")?;
             reader.unknown_keys(settings.get("peer-transport-security").is_some_and(Value::is_null))?;
             Ok(reader.sources)
         }
-        other => Err(decoding(&format!("cannot unmarshal {} into Go value of type embed.configYAML", kind(&other)))),
+        other => Err(decode_error(&format!("cannot unmarshal {} into Go value of type embed.configYAML", kind(&other)))),
     }
 }
 
-fn decoding(text: &str) -> Failure {
-    Failure::Verify(format!("error unmarshaling JSON: while decoding JSON: json: {text}"))
+fn decode_error(text: &str) -> LoadError {
+    LoadError::Verify(format!("error unmarshaling JSON: while decoding JSON: json: {text}"))
 }
 
 struct Reader<'a> {
     config: &'a mut Config,
-    notes: &'a mut Vec<Note>,
+    logs: &'a mut Vec<LogRecord>,
     sources: Sources,
     /// Paths and values of the keys that Go ignores.
     unknown: Vec<(String, &'a Value)>,
@@ -71,26 +71,26 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Applies the keys that Go knows, and collects the others.
-    fn known_keys(&mut self, settings: &'a Map<String, Value>, prefix: &str) -> Result<(), Failure> {
+    fn known_keys(&mut self, settings: &'a Map<String, Value>, prefix: &str) -> Result<(), LoadError> {
         for (key, value) in settings {
             let written = format!("{prefix}{key}");
             let path = written.to_lowercase();
-            let below = format!("{path}.");
+            let child_prefix = format!("{path}.");
             let flag = FLAGS.iter().find(|flag| !flag.key.is_empty() && flag.key == path);
-            let is_section = FLAGS.iter().any(|flag| flag.key.starts_with(&below));
+            let is_section = FLAGS.iter().any(|flag| flag.key.starts_with(&child_prefix));
             match (flag, value) {
                 (_, Value::Null) if flag.is_some() || is_section => {}
                 (Some(flag), _) => {
-                    self.notes.extend(lenient_setting(flag, value, self.config)?);
+                    self.logs.extend(lenient_setting(flag, value, self.config)?);
                     // An empty string is a placeholder, as in etcd's sample file.
                     if value != "" {
                         self.sources.record(flag.id(), flag.key.to_owned());
                     }
                 }
-                (None, Value::Object(settings)) if is_section => self.known_keys(settings, &below)?,
+                (None, Value::Object(settings)) if is_section => self.known_keys(settings, &child_prefix)?,
                 (None, other) if is_section => return Err(mismatch(&path, &kind(other), group_type(&path))),
                 (None, Value::Object(settings))
-                    if !settings.is_empty() && !matches!(keys::meaning(&written), Meaning::Setting(_)) =>
+                    if !settings.is_empty() && !matches!(keys::match_key(&written), KeyMatch::Setting(_)) =>
                 {
                     self.known_keys(settings, &format!("{written}."))?;
                 }
@@ -101,21 +101,21 @@ impl<'a> Reader<'a> {
     }
 
     /// Warns about each collected key, and applies those whose meaning is clear.
-    fn unknown_keys(&mut self, peer_section_is_empty: bool) -> Result<(), Failure> {
+    fn unknown_keys(&mut self, peer_section_is_empty: bool) -> Result<(), LoadError> {
         // Go has ignored these keys until now, so applying one could abandon the member's data.
-        let has_data = has_log(self.config);
+        let has_data = has_wal(self.config);
         let moves_data = |flag: &Flag| has_data && matches!(flag.name, "name" | "data-dir" | "wal-dir");
         let is_risky =
             |flag: &Flag| flag.section == Section::Unsafe || flag.name == "v2-deprecation" || moves_data(flag);
         for (path, value) in std::mem::take(&mut self.unknown) {
-            let note = match keys::meaning(&path) {
-                Meaning::Removed(removed) => {
+            let record = match keys::match_key(&path) {
+                KeyMatch::Removed(removed) => {
                     let mut text = flag_text(value).unwrap_or_else(|| value.to_string());
                     let successor = match removed.successor {
-                        Successor::Flag(name) => Flag::named(name),
+                        Successor::Flag(name) => Flag::lookup(name),
                         _ => None,
                     };
-                    if successor.is_some_and(|flag| self.yields(flag, value)) || value.is_null() {
+                    if successor.is_some_and(|flag| self.is_placeholder(flag, value)) || value.is_null() {
                         ignored(&path, successor)
                     } else {
                         if value.is_number() && successor.is_some_and(Flag::is_duration) {
@@ -124,40 +124,40 @@ impl<'a> Reader<'a> {
                         self.sources.apply_removed(self.config, removed, &path, &text).unwrap_or_else(not_applied)
                     }
                 }
-                Meaning::Typo(flag) if self.sources.contains(flag.id()) => ignored(&path, Some(flag)),
-                Meaning::Setting(flag) | Meaning::Typo(flag) if is_risky(flag) || self.yields(flag, value) => {
+                KeyMatch::Typo(flag) if self.sources.contains(flag.id()) => ignored(&path, Some(flag)),
+                KeyMatch::Setting(flag) | KeyMatch::Typo(flag) if is_risky(flag) || self.is_placeholder(flag, value) => {
                     ignored(&path, Some(flag))
                 }
-                Meaning::Setting(flag) | Meaning::Typo(flag) => {
+                KeyMatch::Setting(flag) | KeyMatch::Typo(flag) => {
                     if peer_section_is_empty && keys::side(flag) == Some("client") && !path.contains('.') {
-                        return Err(Failure::Verify(format!(
+                        return Err(LoadError::Verify(format!(
                             "{path} is at the top level and peer-transport-security is empty; indent the key under \
                              client-transport-security or peer-transport-security"
                         )));
                     }
                     self.misplaced(&path, flag, value)?
                 }
-                Meaning::Unknown(similar) => ignored(&path, similar),
+                KeyMatch::Unknown(similar) => ignored(&path, similar),
             };
-            self.notes.push(note);
+            self.logs.push(record);
         }
         Ok(())
     }
 
     /// Whether an unknown key's value is only a placeholder: null, or the default of a setting that is given elsewhere.
-    fn yields(&self, flag: &Flag, value: &Value) -> bool {
+    fn is_placeholder(&self, flag: &Flag, value: &Value) -> bool {
         let mut config = Config::default();
         let is_default = lenient_setting(flag, value, &mut config).is_ok() && config == Config::default();
         value.is_null() || (is_default && self.sources.contains(flag.id()))
     }
 
     /// Applies a key that stands for `flag`, and returns the warning to log.
-    fn misplaced(&mut self, path: &str, flag: &'static Flag, value: &Value) -> Result<Note, Failure> {
+    fn misplaced(&mut self, path: &str, flag: &'static Flag, value: &Value) -> Result<LogRecord, LoadError> {
         let mut changed = self.config.clone();
         let is_security = matches!(flag.section, Section::Security | Section::Auth);
         if lenient_setting(flag, value, &mut changed).is_err() {
             return match is_security {
-                true => Err(Failure::Verify(format!("invalid value for {path}, which stands for {}", flag.file_key()))),
+                true => Err(LoadError::Verify(format!("invalid value for {path}, which stands for {}", flag.file_key()))),
                 false => Ok(ignored(path, Some(flag))),
             };
         }
@@ -173,25 +173,25 @@ impl<'a> Reader<'a> {
             return Ok(ignored(path, Some(flag)));
         }
         if let Err(conflict) = self.sources.merge(self.config, changed, flag.id(), path) {
-            return if is_security { Err(Failure::Verify(conflict)) } else { Ok(not_applied(conflict)) };
+            return if is_security { Err(LoadError::Verify(conflict)) } else { Ok(not_applied(conflict)) };
         }
-        let note = Note::new(Level::Warn, "applying a configuration file key that Go etcd would ignore");
-        Ok(note.text("key", path).text("applied-as", flag.file_key()))
+        let record = LogRecord::new(Level::Warn, "applying a configuration file key that Go etcd would ignore");
+        Ok(record.with_str("key", path).with_str("applied-as", flag.file_key()))
     }
 }
 
 /// Returns the warning for a key without effect. The value is left out because it may be a secret.
-fn ignored(path: &str, similar: Option<&Flag>) -> Note {
-    let note = Note::new(Level::Warn, "ignoring unknown configuration file key").text("key", path);
+fn ignored(path: &str, similar: Option<&Flag>) -> LogRecord {
+    let record = LogRecord::new(Level::Warn, "ignoring unknown configuration file key").with_str("key", path);
     match similar {
-        Some(flag) => note.text("did-you-mean", flag.file_key()),
-        None => note,
+        Some(flag) => record.with_str("did-you-mean", flag.file_key()),
+        None => record,
     }
 }
 
 /// Sets `flag` from a value of the type that Go requires, or else from one that is valid on the command line. Returns a
 /// warning in the second case.
-fn lenient_setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<Option<Note>, Failure> {
+fn lenient_setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<Option<LogRecord>, LoadError> {
     let Err(failure) = setting(flag, value, config) else { return Ok(None) };
     // YAML has already changed an unquoted `010`, `1.10` or `no`, so such a value cannot serve as a name or a password.
     let is_lossy = matches!(flag.slot, Slot::Text(_) | Slot::List(_) | Slot::Set(_))
@@ -199,8 +199,8 @@ fn lenient_setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<Op
     let is_map = value.is_object() && !matches!(flag.slot, Slot::Gates(_));
     match flag_text(value).filter(|_| !is_lossy && !is_map).map(|text| flag.set(config, &text)) {
         Some(Ok(())) => {
-            let note = Note::new(Level::Warn, "accepting a configuration file value that Go etcd would reject");
-            Ok(Some(note.text("key", flag.file_key()).text("expected-type", go_type(flag))))
+            let record = LogRecord::new(Level::Warn, "accepting a configuration file value that Go etcd would reject");
+            Ok(Some(record.with_str("key", flag.file_key()).with_str("expected-type", go_type(flag))))
         }
         _ => Err(failure),
     }
@@ -218,18 +218,18 @@ fn flag_text(value: &Value) -> Option<String> {
     items.map(|items| items.join(","))
 }
 
-fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), Failure> {
+fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), LoadError> {
     let key = flag.key;
     match flag.slot {
-        Slot::Bool(field) => *field(config) = value.as_bool().ok_or_else(|| wrong(flag, value))?,
-        Slot::Uint(field) => *field(config) = unsigned(value).ok_or_else(|| wrong(flag, value))?,
+        Slot::Bool(field) => *field(config) = value.as_bool().ok_or_else(|| type_error(flag, value))?,
+        Slot::Uint(field) => *field(config) = unsigned(value).ok_or_else(|| type_error(flag, value))?,
         Slot::Uint32(field) => {
             let number = unsigned(value).and_then(|n| u32::try_from(n).ok());
-            *field(config) = number.ok_or_else(|| wrong(flag, value))?;
+            *field(config) = number.ok_or_else(|| type_error(flag, value))?;
         }
-        Slot::Int(field) => *field(config) = signed(value).ok_or_else(|| wrong(flag, value))?,
-        Slot::Nanoseconds(field) => *field(config) = signed(value).ok_or_else(|| wrong(flag, value))?,
-        Slot::Duration(field) => *field(config) = go::clamp(signed(value).ok_or_else(|| wrong(flag, value))?),
+        Slot::Int(field) => *field(config) = signed(value).ok_or_else(|| type_error(flag, value))?,
+        Slot::Nanoseconds(field) => *field(config) = signed(value).ok_or_else(|| type_error(flag, value))?,
+        Slot::Duration(field) => *field(config) = go::clamp(signed(value).ok_or_else(|| type_error(flag, value))?),
         // `validate` reports an invalid cluster state. The v2 deprecation phase is not validated.
         Slot::Text(field) | Slot::State(field) | Slot::Fallback(field) | Slot::V2(field) => {
             *field(config) = text(flag, value)?.to_owned();
@@ -241,7 +241,7 @@ fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), Failur
             items.dedup();
             *field(config) = items;
         }
-        Slot::Gates(_) => flag.set(config, text(flag, value)?).map_err(Failure::Verify)?,
+        Slot::Gates(_) => flag.set(config, text(flag, value)?).map_err(LoadError::Verify)?,
         Slot::Urls(_) | Slot::Origins(_) | Slot::Set(_) => {
             let text = text(flag, value)?;
             if text.is_empty() {
@@ -250,18 +250,18 @@ fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), Failur
             // etcd names the wrong key here; scripts match on the text.
             let shown = if key == "advertise-client-urls" { "advertise-peer-urls" } else { key };
             flag.set(config, text)
-                .map_err(|why| Failure::Print(format!("unexpected error setting up {shown}: {why}")))?;
+                .map_err(|reason| LoadError::Print(format!("unexpected error setting up {shown}: {reason}")))?;
         }
     }
     Ok(())
 }
 
-fn text<'a>(flag: &Flag, value: &'a Value) -> Result<&'a str, Failure> {
-    value.as_str().ok_or_else(|| wrong(flag, value))
+fn text<'a>(flag: &Flag, value: &'a Value) -> Result<&'a str, LoadError> {
+    value.as_str().ok_or_else(|| type_error(flag, value))
 }
 
-fn list(flag: &Flag, value: &Value) -> Result<Vec<String>, Failure> {
-    let items = value.as_array().ok_or_else(|| wrong(flag, value))?;
+fn list(flag: &Flag, value: &Value) -> Result<Vec<String>, LoadError> {
+    let items = value.as_array().ok_or_else(|| type_error(flag, value))?;
     items
         .iter()
         .map(|item| item.as_str().map(str::to_owned).ok_or_else(|| mismatch(flag.key, &kind(item), "string")))
@@ -269,20 +269,20 @@ fn list(flag: &Flag, value: &Value) -> Result<Vec<String>, Failure> {
 }
 
 fn unsigned(value: &Value) -> Option<u64> {
-    value.as_u64().or_else(|| whole(value).and_then(|n| u64::try_from(n).ok()))
+    value.as_u64().or_else(|| integral_float(value).and_then(|n| u64::try_from(n).ok()))
 }
 
 fn signed(value: &Value) -> Option<i64> {
-    value.as_i64().or_else(|| whole(value).and_then(|n| i64::try_from(n).ok()))
+    value.as_i64().or_else(|| integral_float(value).and_then(|n| i64::try_from(n).ok()))
 }
 
 /// Converts a float without a fractional part, such as `1e3`, to an integer.
-fn whole(value: &Value) -> Option<i128> {
+fn integral_float(value: &Value) -> Option<i128> {
     let number = value.as_f64().filter(|_| value.is_f64())?;
     (number.fract() == 0.0 && number.abs() < 9e15).then_some(number as i128)
 }
 
-fn wrong(flag: &Flag, value: &Value) -> Failure {
+fn type_error(flag: &Flag, value: &Value) -> LoadError {
     let go = go_type(flag);
     let numeric =
         matches!(flag.slot, Slot::Uint(_) | Slot::Uint32(_) | Slot::Int(_) | Slot::Duration(_) | Slot::Nanoseconds(_));
@@ -292,8 +292,8 @@ fn wrong(flag: &Flag, value: &Value) -> Failure {
     }
 }
 
-fn mismatch(path: &str, found: &str, wanted: &str) -> Failure {
-    decoding(&format!("cannot unmarshal {found} into Go struct field {}{path} of type {wanted}", holder(path)))
+fn mismatch(path: &str, found: &str, expected: &str) -> LoadError {
+    decode_error(&format!("cannot unmarshal {found} into Go struct field {}{path} of type {expected}", go_struct_prefix(path)))
 }
 
 /// Returns the name that Go's JSON decoder uses for the type of `value`.
@@ -310,7 +310,7 @@ pub fn kind(value: &Value) -> String {
 }
 
 /// Returns the Go struct that contains a key, as named in the errors of Go's JSON decoder.
-fn holder(path: &str) -> &'static str {
+fn go_struct_prefix(path: &str) -> &'static str {
     let top = path.split('.').next().unwrap_or_default();
     if let "client-transport-security" | "peer-transport-security" = top {
         return if path == top { "configYAML.configJSON." } else { "securityConfig.configJSON." };

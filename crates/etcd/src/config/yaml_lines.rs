@@ -2,14 +2,14 @@
 
 /// Returns the first YAML document in `text`. The rest is ignored and need not be valid YAML.
 pub fn first_document(text: &str) -> &str {
-    let (mut begun, mut at) = (false, 0);
+    let (mut started, mut offset) = (false, 0);
     for line in text.split_inclusive('\n') {
-        let bare = line.trim_end();
-        if begun && (is_marker(bare, "---") || is_marker(bare, "...")) {
-            return &text[..at];
+        let trimmed = line.trim_end();
+        if started && (is_marker(trimmed, "---") || is_marker(trimmed, "...")) {
+            return &text[..offset];
         }
-        begun |= !bare.is_empty() && !bare.starts_with(['#', '%']);
-        at += line.len();
+        started |= !trimmed.is_empty() && !trimmed.starts_with(['#', '%']);
+        offset += line.len();
     }
     text
 }
@@ -19,14 +19,14 @@ fn is_marker(line: &str, marker: &str) -> bool {
 }
 
 /// Finds the first line that is indented with a tab, outside quotes, brackets and block scalars. Returns its zero-based index and Go's error message.
-pub fn stray_tab(text: &str) -> Option<(usize, &'static str)> {
-    let mut place = Place::default();
-    text.lines().enumerate().find_map(|(n, line)| place.next_line(line).map(|why| (n, why)))
+pub fn find_tab_indent(text: &str) -> Option<(usize, &'static str)> {
+    let mut scanner = Scanner::default();
+    text.lines().enumerate().find_map(|(n, line)| scanner.next_line(line).map(|message| (n, message)))
 }
 
 /// The YAML scanner state at the start of a line.
 #[derive(Default)]
-struct Place {
+struct Scanner {
     quote: Option<char>,
     /// Number of unclosed `[` and `{` brackets.
     brackets: usize,
@@ -36,7 +36,7 @@ struct Place {
     plain: Option<usize>,
 }
 
-impl Place {
+impl Scanner {
     /// Scans the next line and returns an error message if it is indented with a tab.
     fn next_line(&mut self, line: &str) -> Option<&'static str> {
         if self.quote.is_none() && self.brackets == 0 {
@@ -53,18 +53,18 @@ impl Place {
                 None => return Some("found character that cannot start any token"),
             }
         }
-        self.follow(line);
+        self.advance(line);
         None
     }
 
     /// Advances the scanner state to the end of `line`.
-    fn follow(&mut self, line: &str) {
+    fn advance(&mut self, line: &str) {
         let indent = line.len() - line.trim_start_matches(' ').len();
         if !line.is_empty() {
             self.plain = None;
         }
         let mut token_starts = true;
-        let mut before = ' ';
+        let mut previous = ' ';
         let mut chars = line.chars().peekable();
         while let Some(c) = chars.next() {
             if let Some(quote) = self.quote {
@@ -74,13 +74,13 @@ impl Place {
                     c if c == quote => self.quote = None,
                     _ => {}
                 }
-                before = c;
+                previous = c;
                 continue;
             }
             let ends_word = chars.peek().is_none_or(|next| next.is_whitespace());
             match c {
                 ' ' | '\t' => {}
-                '#' if before.is_whitespace() => {
+                '#' if previous.is_whitespace() => {
                     self.plain = None;
                     return;
                 }
@@ -99,7 +99,7 @@ impl Place {
                 _ if token_starts && self.brackets == 0 => (self.plain, token_starts) = (Some(indent), false),
                 _ => {}
             }
-            before = c;
+            previous = c;
         }
     }
 }
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_document_ends_where_the_second_begins() {
+    fn first_document_stops_at_next_marker() {
         for (text, first) in [
             ("name: a\n", "name: a\n"),
             ("name: a\n---\nname: b\n", "name: a\n"),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn tabs_are_no_indentation() {
+    fn tab_indentation_is_rejected() {
         const START: &str = "found character that cannot start any token";
         const CONTINUE: &str = "found a tab character that violates indentation";
         for (text, found) in [
@@ -147,7 +147,7 @@ mod tests {
             ("{\n\t\"name\": \"x\"\n}", None),
             ("a: b # it's [\nc: it's {\n", None),
         ] {
-            assert_eq!(stray_tab(text), found, "{text:?}");
+            assert_eq!(find_tab_indent(text), found, "{text:?}");
         }
     }
 }

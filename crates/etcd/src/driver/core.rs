@@ -1,21 +1,21 @@
 //! The core thread, which runs the `Member` state machine and applies entries. All replicated decisions are made here. Requests that arrive during one WAL sync share the next one.
 
-use super::brake::{self, Brake};
-use super::courtesy::{Courtesy, Seen};
+use super::backpressure::{self, Backpressure};
+use super::throttle::{Throttle, ActivityObserver};
 use super::first_election::FirstElection;
 use super::forward::Forwarder;
-use super::log::Log;
-use super::meter::Meter;
+use super::wal_thread::WalHandle;
+use super::stats::MetricsRecorder;
 use super::peers::{Input, Peers};
-use super::post::Post;
+use super::reply_batcher::ReplyBatcher;
 use super::readers::{Job, Readers};
-use super::{Clock, Inbox, Shared, Ticket, queue};
-use crate::logging::{Level, Note};
+use super::{Clock, Inbox, Shared, Responder, queue};
+use crate::logging::{Level, LogRecord};
 use api::pb::etcdserverpb as pb;
 use api::raft::Message as PeerMessage;
 use rpc::metrics;
 use server::member::{JobKind, Verify};
-use server::{Fatal, Logged, Member, Output, Request, Who};
+use server::{Fatal, WalSynced, Member, Output, Request, Principal};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,11 +26,11 @@ use tracing::{info, warn};
 /// Maximum number of requests dequeued per event loop iteration: enough for efficient group commit, but few enough to keep ticks on time.
 const BATCH_MAX: usize = 4096;
 /// Bytes of new changes above which a running flush is no longer throttled, because throttling would only stall writes later. A typical flush is 4 MiB.
-const BEHIND: usize = 16 << 20;
+const FLUSH_LAG_BYTES: usize = 16 << 20;
 /// Bytes of new changes above which a running defragmentation is no longer throttled. It blocks flushes, and writes are rejected at 512 MiB.
-const DEFRAGMENTS_BEHIND: usize = 128 << 20;
+const DEFRAG_LAG_BYTES: usize = 128 << 20;
 /// Factor by which a low-priority compaction pass is charged against the background CPU share. With the full share on one busy CPU, put p99 latency was 20% above the baseline.
-const LEISURE_WEIGHT: u32 = 2;
+const LOW_PRIORITY_WEIGHT: u32 = 2;
 /// How long a member keeps running after it is removed from the cluster.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
 
@@ -38,13 +38,13 @@ const REMOVED_WAIT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub enum Message {
     Call {
-        ticket: Ticket,
-        who: Who,
+        responder: Responder,
+        principal: Principal,
         request: server::Request,
     },
-    Checkpointed(Box<server::member::CheckpointDone>),
+    FlushDone(Box<server::member::FlushDone>),
     /// The WAL thread finished a batch of tasks.
-    Logged(Box<Logged>),
+    WalSynced(Box<WalSynced>),
     /// The server versions that the peers reported.
     Versions(BTreeMap<u64, Option<String>>),
     /// Wakes the core thread because its separate peer queue has input.
@@ -57,40 +57,40 @@ pub enum Message {
 
 /// The core thread's state: the member, and the channels to which its outputs are dispatched.
 pub struct Core {
-    pub member: Member<Ticket>,
-    pub log: Log,
+    pub member: Member<Responder>,
+    pub wal: WalHandle,
     pub peers: Peers,
     pub forwarder: Forwarder,
     pub inbox: queue::Receiver<Message>,
     /// A sender to the core's own inbox, for threads and tasks that it starts later.
-    pub own: Inbox,
+    pub inbox_sender: Inbox,
     pub shared: Arc<Shared>,
     pub readers: Readers,
-    pub post: Post,
+    pub replies: ReplyBatcher,
     pub hub: super::hub::Feed,
-    pub checkpointer: crossbeam_channel::Sender<Box<server::member::CheckpointJob>>,
+    pub flush_jobs: crossbeam_channel::Sender<Box<server::member::FlushJob>>,
     pub clock: Clock,
-    pub meter: Meter,
+    pub recorder: MetricsRecorder,
     /// Tracks request activity in order to throttle key index compaction.
-    pub seen: Seen,
+    pub activity: ActivityObserver,
     /// How long to sleep after a compaction step, so that network threads can use the CPU. A new message ends the sleep.
-    pub nap: Duration,
+    pub compaction_sleep: Duration,
     /// Writes that are delayed until the backend or apply catches up.
-    pub brake: Brake<(Ticket, Who, Request)>,
+    pub backpressure: Backpressure<(Responder, Principal, Request)>,
     pub first_election: FirstElection,
     /// Feature gate `StopGRPCServiceOnDefrag`: reports NOT_SERVING during defragmentation, so that load balancers avoid this member.
-    pub ill_while_defragmenting: bool,
+    pub stop_grpc_on_defrag: bool,
     /// How long a leader waits for its leadership transfer at shutdown.
-    pub hand_over_ms: u64,
+    pub transfer_timeout_ms: u64,
     /// The `ETCD_VERIFY` checks to run at shutdown.
     pub verify: Verify,
 }
 
 impl Core {
     /// Runs the event loop until `Message::Stop`, after first dispatching the `outputs` produced during startup. A fatal error exits the process, because no response may be sent after it.
-    pub fn run(mut self, mut outputs: Vec<Output<Ticket>>) {
+    pub fn run(mut self, mut outputs: Vec<Output<Responder>>) {
         // Publish metrics before announcing readiness, because reads can be served before the first loop iteration.
-        self.meter.stand(&self.member, &self.shared);
+        self.recorder.publish_status(&self.member, &self.shared);
         self.deliver(&mut outputs);
         loop {
             match self.step(&mut outputs) {
@@ -99,19 +99,19 @@ impl Core {
                 Err(e) => die(&e),
             }
         }
-        if let Err(e) = self.hand_over(&mut outputs).and_then(|()| self.last_job(&mut outputs)) {
+        if let Err(e) = self.transfer_leadership(&mut outputs).and_then(|()| self.wait_for_flush(&mut outputs)) {
             die(&e);
         }
         self.peers.stop();
         // Drop the inbox, so that further requests fail immediately.
-        let Core { member, log, shared, readers, inbox, verify, .. } = self;
+        let Core { member, wal, shared, readers, inbox, verify, .. } = self;
         drop(inbox);
-        if let Err(e) = log.rejoin().and_then(|log| member.stop_and_verify(log, verify, &mut outputs)) {
+        if let Err(e) = wal.into_writer().and_then(|wal| member.stop_and_verify(wal, verify, &mut outputs)) {
             die(&e);
         }
         for output in outputs {
-            if let Output::Reply { ticket, result } = output {
-                ticket.answer(result);
+            if let Output::Reply { responder, result } = output {
+                responder.respond(result);
             }
         }
         if verify.any() {
@@ -122,26 +122,26 @@ impl Core {
     }
 
     /// Transfers leadership at shutdown to the longest-connected voter (etcd `TransferLeadership`), and forwards the proposals that arrive meanwhile. Gives up after an election timeout, leaving the peers to hold an election.
-    fn hand_over(&mut self, outputs: &mut Vec<Output<Ticket>>) -> Result<(), Fatal> {
-        let (own, _) = self.member.identity();
+    fn transfer_leadership(&mut self, outputs: &mut Vec<Output<Responder>>) -> Result<(), Fatal> {
+        let (local_id, _) = self.member.identity();
         let now = self.clock.now_ms();
         let since = self.peers.active_since_ms(now);
-        let voters = self.member.applied().members().into_iter().filter(|m| !m.is_learner && m.id != own);
+        let voters = self.member.applied().members().into_iter().filter(|m| !m.is_learner && m.id != local_id);
         let connected = voters.filter_map(|m| Some((since.get(&m.id)?, m.id)));
-        let Some((_, target_id)) = connected.min().filter(|_| self.member.leader() == own) else {
+        let Some((_, target_id)) = connected.min().filter(|_| self.member.leader() == local_id) else {
             super::events::skipped_leadership_transfer(&self.member);
             return Ok(());
         };
         let request = Request::MoveLeader(pb::MoveLeaderRequest { target_id });
-        self.member.call(now, Ticket::then(|_| ()), request);
-        self.deliver_now(outputs)?;
-        while [own, 0].contains(&self.member.leader()) && self.clock.now_ms() < now + self.hand_over_ms {
+        self.member.call(now, Responder::callback(|_| ()), request);
+        self.step_and_deliver(outputs)?;
+        while [local_id, 0].contains(&self.member.leader()) && self.clock.now_ms() < now + self.transfer_timeout_ms {
             self.step(outputs)?;
         }
         // Proposals that followers sent during the transfer are now queued for the new leader, and more may be in transit.
         // Stopping the transport would drop them, and their clients would wait for the request timeout. A tenth of the
         // election timeout is one heartbeat interval by default, which etcd requires to cover a round trip.
-        let until = self.clock.now_ms() + self.hand_over_ms / 10;
+        let until = self.clock.now_ms() + self.transfer_timeout_ms / 10;
         while self.clock.now_ms() < until {
             self.step(outputs)?;
         }
@@ -149,30 +149,30 @@ impl Core {
     }
 
     /// Steps the member and dispatches its outputs without waiting for input.
-    fn deliver_now(&mut self, outputs: &mut Vec<Output<Ticket>>) -> Result<(), Fatal> {
-        self.work()?;
+    fn step_and_deliver(&mut self, outputs: &mut Vec<Output<Responder>>) -> Result<(), Fatal> {
+        self.step_member()?;
         self.member.take_outputs(outputs);
         self.deliver(outputs);
         Ok(())
     }
 
     /// Waits for the running flush job at shutdown. Requests that arrive meanwhile fail with "server stopped".
-    fn last_job(&mut self, outputs: &mut Vec<Output<Ticket>>) -> Result<(), Fatal> {
-        for (ticket, ..) in self.brake.end() {
-            ticket.answer(Err(api::Error::Stopped));
+    fn wait_for_flush(&mut self, outputs: &mut Vec<Output<Responder>>) -> Result<(), Fatal> {
+        for (responder, ..) in self.backpressure.drain() {
+            responder.respond(Err(api::Error::Stopped));
         }
         // Finish any partially applied entry here, because the event loop has ended.
-        self.member.apply_whole()?;
-        while self.member.checkpoint_runs() {
-            self.write()?;
+        self.member.finish_partial_apply()?;
+        while self.member.is_flushing() {
+            self.send_and_persist()?;
             self.member.take_outputs(outputs);
-            let jobs: Vec<_> = outputs.extract_if(.., |output| matches!(output, Output::Checkpoint(_))).collect();
+            let jobs: Vec<_> = outputs.extract_if(.., |output| matches!(output, Output::Flush(_))).collect();
             self.deliver(&mut { jobs });
             match self.inbox.recv() {
-                Ok(Message::Checkpointed(done)) => self.member.checkpointed(self.clock.now_ms(), *done)?,
-                Ok(Message::Logged(done)) => self.member.logged(*done),
-                Ok(Message::Call { ticket, .. }) => {
-                    ticket.answer(Err(api::Error::Stopped));
+                Ok(Message::FlushDone(done)) => self.member.on_flush_done(self.clock.now_ms(), *done)?,
+                Ok(Message::WalSynced(done)) => self.member.on_wal_synced(*done),
+                Ok(Message::Call { responder, .. }) => {
+                    responder.respond(Err(api::Error::Stopped));
                 }
                 Ok(
                     Message::CapturePrev(_)
@@ -184,56 +184,56 @@ impl Core {
                 Err(_) => return Ok(()),
             }
         }
-        self.write()
+        self.send_and_persist()
     }
 
     /// Sends peer messages, then submits WAL tasks. This order lets a leader replicate in parallel with its own WAL sync.
-    fn write(&mut self) -> Result<(), Fatal> {
+    fn send_and_persist(&mut self) -> Result<(), Fatal> {
         self.peers.send(self.member.take_messages());
-        if let Some(done) = self.log.take(self.member.take_log_tasks())? {
-            self.member.logged(done);
+        if let Some(done) = self.wal.submit(self.member.take_wal_tasks())? {
+            self.member.on_wal_synced(done);
         }
         Ok(())
     }
 
     /// Steps the member until its remaining work is blocked on other threads or peers.
-    fn work(&mut self) -> Result<(), Fatal> {
-        let begun = Instant::now();
-        self.meter.begin();
-        if let Some(log) = self.log.here() {
-            self.member.turn_with(log)?;
-            self.meter.turned(&self.member, begun.elapsed(), true, self.shared.slow_apply);
+    fn step_member(&mut self) -> Result<(), Fatal> {
+        let started = Instant::now();
+        self.recorder.begin_step();
+        if let Some(wal) = self.wal.inline() {
+            self.member.step_with(wal)?;
+            self.recorder.end_step(&self.member, started.elapsed(), true, self.shared.slow_apply);
             // A joining member must respond to the leader even before it has applied the entries that add its peers.
             self.peers.send(self.member.take_messages());
             return Ok(());
         }
-        self.member.turn()?;
-        self.meter.turned(&self.member, begun.elapsed(), false, self.shared.slow_apply);
-        self.write()
+        self.member.step()?;
+        self.recorder.end_step(&self.member, started.elapsed(), false, self.shared.slow_apply);
+        self.send_and_persist()
     }
 
-    fn hear(&mut self, input: Input) {
+    fn handle_peer_input(&mut self, input: Input) {
         match input {
             Input::Message(message) => self.receive(message),
-            Input::Process { message, taken } => {
+            Input::Process { message, ack } => {
                 self.receive(message);
                 // Ignore the error if the sender has stopped waiting.
-                drop(taken.send(Ok(())));
+                drop(ack.send(Ok(())));
             }
             Input::Unreachable(peer) => self.member.report_unreachable(peer),
             Input::Snapshot { to, arrived } => self.member.report_snapshot(to, arrived),
-            Input::Removed => self.removed(),
+            Input::Removed => self.on_removed(),
         }
     }
 
     fn receive(&mut self, message: PeerMessage) {
-        if self.brake.takes(&message) {
+        if self.backpressure.accepts(&message) {
             self.member.receive(message);
         }
     }
 
     /// Schedules a shutdown after this member was removed from the cluster. As in Go etcd, a short delay lets its last messages reach the peers.
-    fn removed(&self) {
+    fn on_removed(&self) {
         if self.shared.removed.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -251,56 +251,56 @@ impl Core {
     }
 
     /// Updates the transport after a membership change, and moves the WAL to its own thread when the first peer is added.
-    fn follow_members(&mut self) {
+    fn on_members_changed(&mut self) {
         let applied = self.member.applied().clone();
-        self.peers.follow(&applied);
+        self.peers.sync_members(&applied);
         self.shared.learner.store(self.member.is_learner(), Ordering::Relaxed);
         if self.member.has_peers()
-            && let Err(e) = self.log.part(&self.own)
+            && let Err(e) = self.wal.spawn_thread(&self.inbox_sender)
         {
             die(&e);
         }
     }
 
-    fn step(&mut self, outputs: &mut Vec<Output<Ticket>>) -> Result<bool, Fatal> {
-        let nap = std::mem::take(&mut self.nap);
-        self.look_at_the_page_store();
-        self.brake.look_at_apply(self.member.apply_gap());
+    fn step(&mut self, outputs: &mut Vec<Output<Responder>>) -> Result<bool, Fatal> {
+        let sleep = std::mem::take(&mut self.compaction_sleep);
+        self.update_flush_backlog();
+        self.backpressure.update_apply_backlog(self.member.apply_gap());
         let before = self.clock.now_ms();
-        let wait = match self.peers.are_waiting() || self.member.has_backlog() || self.brake.has_next(before) {
+        let wait = match self.peers.has_input() || self.member.has_backlog() || self.backpressure.has_ready(before) {
             true => Duration::ZERO,
-            false => Duration::from_millis(self.member.next_tick_ms().saturating_sub(before)).max(nap),
+            false => Duration::from_millis(self.member.next_tick_ms().saturating_sub(before)).max(sleep),
         };
         // Let reads bypass the core only while it is idle. A core that is blocked on its disk must not appear to be serving.
-        self.shared.at_rest.store(self.member.is_alone_and_current(), Ordering::SeqCst);
+        self.shared.can_read_locally.store(self.member.can_skip_read_index(), Ordering::SeqCst);
         let first = self.inbox.recv_timeout(wait);
-        self.shared.at_rest.store(false, Ordering::SeqCst);
+        self.shared.can_read_locally.store(false, Ordering::SeqCst);
         let first = match first {
             Ok(message) => Some(message),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return Ok(false),
         };
         if first.is_some() {
-            self.shared.calls.count();
+            self.shared.activity.record();
         }
         let now = self.clock.now_ms();
-        let inputs: Vec<Input> = self.peers.take().take(BATCH_MAX).collect();
-        inputs.into_iter().for_each(|input| self.hear(input));
+        let inputs: Vec<Input> = self.peers.drain().take(BATCH_MAX).collect();
+        inputs.into_iter().for_each(|input| self.handle_peer_input(input));
         // Refresh the apply backlog, because a peer message or a WAL sync can commit many entries at once.
-        self.brake.look_at_apply(self.member.apply_gap());
+        self.backpressure.update_apply_backlog(self.member.apply_gap());
         for message in first.into_iter().chain(self.inbox.try_iter().take(BATCH_MAX)) {
             match message {
-                Message::Call { ticket, who, request } => {
-                    let weight = brake::weight(&request);
-                    if let Some((ticket, who, request)) = self.brake.pass(now, weight, (ticket, who, request)) {
-                        self.member.call_as(now, ticket, &who, request);
+                Message::Call { responder, principal, request } => {
+                    let weight = backpressure::weight(&request);
+                    if let Some((responder, principal, request)) = self.backpressure.admit(now, weight, (responder, principal, request)) {
+                        self.member.call_as(now, responder, &principal, request);
                     }
                 }
-                Message::Checkpointed(done) => self.member.checkpointed(now, *done)?,
+                Message::FlushDone(done) => self.member.on_flush_done(now, *done)?,
                 Message::CapturePrev(on) => self.member.set_capture_prev(on),
-                Message::Logged(done) => {
-                    self.member.logged(*done);
-                    self.brake.look_at_apply(self.member.apply_gap());
+                Message::WalSynced(done) => {
+                    self.member.on_wal_synced(*done);
+                    self.backpressure.update_apply_backlog(self.member.apply_gap());
                 }
                 Message::Versions(versions) => self.member.peer_versions(&versions),
                 Message::Corrupt(member) => self.member.raise_corrupt(member),
@@ -308,104 +308,104 @@ impl Core {
                 Message::Stop => return Ok(false),
             }
         }
-        self.let_go_on(now);
+        self.release_delayed_writes(now);
         if self.member.has_peers() && self.member.next_tick_ms() <= now {
             self.member.set_active(self.peers.active_since_ms(now));
-            self.member.drop_canceled(Ticket::is_abandoned);
+            self.member.drop_canceled(Responder::is_abandoned);
         }
         if self.first_election.is_due(now, &self.peers) {
-            self.member.hasten_election();
+            self.member.advance_election_ticks();
         }
-        let compacts = self.member.compacts_at(now).then(Instant::now);
+        let compaction_start = self.member.compacts_at(now).then(Instant::now);
         self.member.tick(now);
-        if let Some(begun) = compacts {
-            let took = begun.elapsed();
+        if let Some(started) = compaction_start {
+            let took = started.elapsed();
             metrics::COMPACTION_PAUSE.observe(took.as_secs_f64() * 1000.0);
-            self.nap = self.seen.nap_of_the_core(took, begun + took, &self.shared.calls);
+            self.compaction_sleep = self.activity.core_sleep_time(took, started + took, &self.shared.activity);
         }
         // Update the health status before a client learns that its defragmentation has finished.
-        self.tell_health();
+        self.update_health();
         // Send the responses that do not depend on the upcoming WAL sync, such as keepalives and rejections.
         self.member.take_outputs(outputs);
         self.deliver(outputs);
-        self.deliver_now(outputs)?;
-        self.hub.mend(self.member.applied());
-        self.meter.stand(&self.member, &self.shared);
+        self.step_and_deliver(outputs)?;
+        self.hub.resync_if_needed(self.member.applied());
+        self.recorder.publish_status(&self.member, &self.shared);
         let leader = self.member.leader();
         self.shared.leader_id.store(leader, Ordering::Relaxed);
         let known = leader != 0;
         self.shared.leader.send_if_modified(|leader| std::mem::replace(leader, known) != known);
-        self.tell_health();
+        self.update_health();
         Ok(true)
     }
 
-    fn look_at_the_page_store(&mut self) {
-        let figures = self.member.figures();
-        let (new, frozen) = (figures.overlay_bytes, figures.frozen_bytes);
-        let defragments = self.member.is_defragmenting();
-        self.brake.look(new, frozen, defragments);
-        let is_behind = if defragments { new > DEFRAGMENTS_BEHIND } else { frozen > 0 && new > BEHIND };
-        self.shared.is_behind.store(is_behind, Ordering::Relaxed);
+    fn update_flush_backlog(&mut self) {
+        let stats = self.member.stats();
+        let (new, frozen) = (stats.overlay_bytes, stats.frozen_bytes);
+        let defragmenting = self.member.is_defragmenting();
+        self.backpressure.update_flush_backlog(new, frozen, defragmenting);
+        let is_behind = if defragmenting { new > DEFRAG_LAG_BYTES } else { frozen > 0 && new > FLUSH_LAG_BYTES };
+        self.shared.flush_lagging.store(is_behind, Ordering::Relaxed);
     }
 
     /// Submits the delayed writes that backpressure now allows.
-    fn let_go_on(&mut self, now: u64) {
-        if self.brake.holds_none() {
+    fn release_delayed_writes(&mut self, now: u64) {
+        if self.backpressure.is_empty() {
             return;
         }
-        self.look_at_the_page_store();
-        while let Some((ticket, who, request)) = self.brake.next(now) {
-            self.member.call_as(now, ticket, &who, request);
+        self.update_flush_backlog();
+        while let Some((responder, principal, request)) = self.backpressure.pop_ready(now) {
+            self.member.call_as(now, responder, &principal, request);
         }
     }
 
     /// Updates the overall gRPC health status.
-    fn tell_health(&self) {
-        let defragments = self.ill_while_defragmenting && self.member.is_defragmenting();
-        let healthy = !defragments;
+    fn update_health(&self) {
+        let defragmenting = self.stop_grpc_on_defrag && self.member.is_defragmenting();
+        let healthy = !defragmenting;
         if self.shared.healthy.send_if_modified(|was| std::mem::replace(was, healthy) != healthy) {
-            super::events::grpc_status_changed(defragments.then_some("defrag is active"));
+            super::events::grpc_status_changed(defragmenting.then_some("defrag is active"));
         }
     }
 
     /// Dispatches the member's outputs. Responses go before watch events, because fanning events out to many watchers occupies the CPU and the network.
-    fn deliver(&mut self, outputs: &mut Vec<Output<Ticket>>) {
+    fn deliver(&mut self, outputs: &mut Vec<Output<Responder>>) {
         let (mut published, mut changed) = (Vec::new(), false);
         // Apply token changes first, in their original order, so that a token is known before the published state shows its entry as applied.
         for output in outputs.extract_if(.., |output| matches!(output, Output::Tokens(_))) {
             if let Output::Tokens(change) = output {
-                self.shared.auth.change(change);
+                self.shared.auth.apply_token_change(change);
             }
         }
         for output in outputs.drain(..) {
             match output {
-                Output::Reply { ticket, result } => self.post.answer(ticket, result),
-                Output::Read { ticket, who, request } => {
-                    let who = self.shared.auth.judge_again(who, self.member.applied());
-                    if let Some((ticket, who, request)) = self.post.read(ticket, who, request) {
-                        self.readers.run(Job::Read { ticket, who, request });
+                Output::Reply { responder, result } => self.replies.respond(responder, result),
+                Output::Read { responder, principal, request } => {
+                    let principal = self.shared.auth.reauthenticate(principal, self.member.applied());
+                    if let Some((responder, principal, request)) = self.replies.read(responder, principal, request) {
+                        self.readers.run(Job::Read { responder, principal, request });
                     }
                 }
                 // Token changes were handled above.
                 Output::Tokens(_) => {}
-                Output::Snapshot { ticket: Ticket::Image(out) } => {
+                Output::Snapshot { responder: Responder::Snapshot(out) } => {
                     let applied = self.member.applied();
                     let version = applied.storage_version().unwrap_or_default().to_owned();
-                    drop(out.send(Ok((self.shared.images.open(|| applied.image()), version))));
+                    drop(out.send(Ok((self.shared.db_snapshots.open(|| applied.db_snapshot()), version))));
                 }
-                Output::Snapshot { ticket } => ticket.answer(Err(api::Error::Other("not a snapshot stream".into()))),
+                Output::Snapshot { responder } => responder.respond(Err(api::Error::Other("not a snapshot stream".into()))),
                 Output::Published { applied, changes } => {
                     self.shared.publish(applied.clone());
                     published.push((applied, changes));
                 }
-                Output::Checkpoint(job) => {
-                    if self.checkpointer.send(job).is_err() {
+                Output::Flush(job) => {
+                    if self.flush_jobs.send(job).is_err() {
                         die(&Fatal::new("the backend flush thread exited unexpectedly"));
                     }
                 }
                 Output::Serving => {
                     if !self.shared.caught_up.swap(true, Ordering::AcqRel) {
-                        super::ready();
+                        super::notify_ready();
                     }
                 }
                 Output::Note(text) => info!("{text}"),
@@ -414,64 +414,64 @@ impl Core {
                 Output::SendSnapshot { message, applied } => self.peers.send_snapshot(message, &applied),
                 Output::Replaced { applied } => {
                     self.shared.publish(applied);
-                    self.hub.lose();
+                    self.hub.mark_gap();
                 }
-                Output::AskVersions => self.forwarder.ask_versions(self.own.clone()),
-                Output::Removed => self.removed(),
+                Output::FetchVersions => self.forwarder.fetch_versions(self.inbox_sender.clone()),
+                Output::Removed => self.on_removed(),
                 // Never forward a forwarded request.
-                Output::Forward { ticket: ticket @ Ticket::Then(_), .. } => {
-                    ticket.answer(Err(api::Error::NotLeader));
+                Output::Forward { responder: responder @ Responder::Callback(_), .. } => {
+                    responder.respond(Err(api::Error::NotLeader));
                 }
-                Output::Forward { ticket, who, request } => self.forwarder.run(ticket, who, request),
+                Output::Forward { responder, principal, request } => self.forwarder.forward(responder, principal, request),
             }
         }
-        self.post.send();
+        self.replies.flush();
         for (applied, changes) in published {
             self.hub.publish(&applied, changes);
         }
         if changed {
-            self.follow_members();
+            self.on_members_changed();
         }
     }
 }
 
 /// Runs the flush thread, which executes flush jobs one at a time.
-pub fn checkpointer(
-    jobs: &crossbeam_channel::Receiver<Box<server::member::CheckpointJob>>,
+pub fn run_flusher(
+    jobs: &crossbeam_channel::Receiver<Box<server::member::FlushJob>>,
     inbox: &Inbox,
     shared: Arc<Shared>,
 ) {
-    super::memory::keep_for_long_work();
-    let courtesy = Courtesy::new(shared.clone());
+    super::memory::use_background_arena();
+    let throttle = Throttle::new(shared.clone());
     for job in jobs {
-        courtesy.begin();
-        if job.is_at_leisure() {
-            courtesy.weigh(LEISURE_WEIGHT);
+        throttle.begin();
+        if job.is_low_priority() {
+            throttle.set_weight(LOW_PRIORITY_WEIGHT);
         }
-        let (begun, commit, kind) = (Instant::now(), job.is_commit(), job.kind());
+        let (started, commit, kind) = (Instant::now(), job.is_commit(), job.kind());
         let syncs = metrics::COMMIT_WRITE.sum();
         metrics::DEFRAG_INFLIGHT.set(i64::from(kind == JobKind::Defragment));
         metrics::SNAPSHOT_APPLY.set(i64::from(kind == JobKind::Install));
-        let pace = |bytes| {
-            if !shared.is_behind.load(Ordering::Relaxed) {
-                courtesy.step(bytes);
+        let yield_hook = |bytes| {
+            if !shared.flush_lagging.load(Ordering::Relaxed) {
+                throttle.step(bytes);
             }
         };
-        match job.run(&pace) {
+        match job.run(&yield_hook) {
             Ok(done) => {
-                let took = begun.elapsed().as_secs_f64();
-                shared.images.committed();
+                let took = started.elapsed().as_secs_f64();
+                shared.db_snapshots.committed();
                 metrics::DEFRAG_INFLIGHT.set(0);
                 metrics::SNAPSHOT_APPLY.set(0);
                 match kind {
                     JobKind::Defragment => metrics::DEFRAG.observe(took),
-                    JobKind::Checkpoint if commit => {
+                    JobKind::Flush if commit => {
                         metrics::BACKEND_COMMIT.observe(took);
                         metrics::COMMIT_SPILL.observe((took - (metrics::COMMIT_WRITE.sum() - syncs)).max(0.0));
                     }
-                    JobKind::Checkpoint | JobKind::Install => {}
+                    JobKind::Flush | JobKind::Install => {}
                 }
-                if inbox.send(Message::Checkpointed(Box::new(done))).is_err() {
+                if inbox.send(Message::FlushDone(Box::new(done))).is_err() {
                     return;
                 }
             }
@@ -482,6 +482,6 @@ pub fn checkpointer(
 
 /// Logs a disk failure or corruption and exits the process, without responding to clients or retrying.
 pub fn die(e: &Fatal) -> ! {
-    super::events::with_backend_path(Note::new(Level::Fatal, "stopping member after a fatal error").text("error", &e.to_string())).log();
+    super::events::with_backend_path(LogRecord::new(Level::Fatal, "stopping member after a fatal error").with_str("error", &e.to_string())).log();
     std::process::exit(1);
 }

@@ -1,7 +1,7 @@
 //! Wraps the real disk to record I/O latency metrics. Files are classified by name.
 
-use super::release::Release;
-use crate::logging::{Level, Note};
+use super::reclaim::Reclaimer;
+use crate::logging::{Level, LogRecord};
 use ::disk::{Disk, File, LockKind, Metadata, OpenOptions, RealDisk, SharedDisk};
 use rpc::metrics::{self, Histogram};
 use server::Fatal;
@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 /// A disk that times writes and syncs, and frees large deleted files incrementally.
 #[derive(Debug)]
-struct Measured {
+struct MeasuredDisk {
     disk: SharedDisk,
-    release: Release,
+    reclaimer: Reclaimer,
     syncs: bool,
 }
 
@@ -23,42 +23,42 @@ struct Measured {
 /// # Errors
 /// The thread that frees deleted files could not be spawned.
 pub fn measured(syncs: bool) -> Result<SharedDisk, Fatal> {
-    let release = Release::start().map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
+    let reclaimer = Reclaimer::start().map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
     let disk = if syncs { RealDisk::shared() } else { RealDisk::without_sync() };
-    Ok(Arc::new(Measured { disk, release, syncs }))
+    Ok(Arc::new(MeasuredDisk { disk, reclaimer, syncs }))
 }
 
 /// The role of a file, which selects its I/O metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part {
-    Log,
+enum FileKind {
+    Wal,
     Snapshot,
     /// A database snapshot received from the leader.
-    Image,
-    PageStore,
+    DbSnapshot,
+    Backend,
     Other,
 }
 
-impl Part {
-    fn of(path: &Path) -> Part {
+impl FileKind {
+    fn of(path: &Path) -> FileKind {
         let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
         match name.as_ref() {
-            "db" => Part::PageStore,
+            "db" => FileKind::Backend,
             // Preallocated WAL segments are opened under a `.tmp` name.
-            name if name.ends_with(".wal") || name.ends_with(".tmp") => Part::Log,
-            name if name.contains(".snap.db") => Part::Image,
-            name if name.contains(".snap") => Part::Snapshot,
-            _ => Part::Other,
+            name if name.ends_with(".wal") || name.ends_with(".tmp") => FileKind::Wal,
+            name if name.contains(".snap.db") => FileKind::DbSnapshot,
+            name if name.contains(".snap") => FileKind::Snapshot,
+            _ => FileKind::Other,
         }
     }
 
-    fn syncs(self) -> Option<&'static Histogram> {
+    fn sync_histogram(self) -> Option<&'static Histogram> {
         match self {
-            Part::Log => Some(&metrics::WAL_FSYNC),
-            Part::Snapshot => Some(&metrics::SNAP_FSYNC),
-            Part::Image => Some(&metrics::SNAP_DB_FSYNC),
-            Part::PageStore => Some(&metrics::COMMIT_WRITE),
-            Part::Other => None,
+            FileKind::Wal => Some(&metrics::WAL_FSYNC),
+            FileKind::Snapshot => Some(&metrics::SNAP_FSYNC),
+            FileKind::DbSnapshot => Some(&metrics::SNAP_DB_FSYNC),
+            FileKind::Backend => Some(&metrics::COMMIT_WRITE),
+            FileKind::Other => None,
         }
     }
 }
@@ -66,52 +66,52 @@ impl Part {
 /// A WAL sync that takes longer than this logs a warning, because all writes wait for it (etcd `warnSyncDuration`).
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
-fn slow(part: Part, took: Duration) -> Option<Note> {
-    let note = || Note::new(Level::Warn, "slow fdatasync").text("took", &go::format_duration(took));
-    (part == Part::Log && took > SLOW_SYNC).then(|| note().text("expected-duration", &go::format_duration(SLOW_SYNC)))
+fn slow_sync_warning(kind: FileKind, took: Duration) -> Option<LogRecord> {
+    let note = || LogRecord::new(Level::Warn, "slow fdatasync").with_str("took", &go::format_duration(took));
+    (kind == FileKind::Wal && took > SLOW_SYNC).then(|| note().with_str("expected-duration", &go::format_duration(SLOW_SYNC)))
 }
 
 struct MeasuredFile {
     file: Box<dyn File>,
-    part: Part,
+    kind: FileKind,
     syncs: bool,
     opened: Instant,
 }
 
 impl MeasuredFile {
     /// Records the save duration of a `.snap` file. Such a file is synced only once, when it is complete.
-    fn saved(&self) {
-        if self.part == Part::Snapshot {
+    fn observe_snap_save(&self) {
+        if self.kind == FileKind::Snapshot {
             metrics::SNAP_SAVE.observe_seconds(self.opened.elapsed());
         }
     }
 
-    fn synced(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let (outcome, took) = timed(self.part.syncs().filter(|_| self.syncs), sync);
+    fn timed_sync(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let (outcome, took) = timed(self.kind.sync_histogram().filter(|_| self.syncs), sync);
         outcome?;
-        if let Some(note) = slow(self.part, took) {
+        if let Some(note) = slow_sync_warning(self.kind, took) {
             note.log();
         }
-        self.saved();
+        self.observe_snap_save();
         Ok(())
     }
 }
 
 /// Runs `work`, records its duration in `histogram`, and returns the result and the duration.
 fn timed<T>(histogram: Option<&Histogram>, work: impl FnOnce() -> io::Result<T>) -> (io::Result<T>, Duration) {
-    let begun = Instant::now();
+    let started = Instant::now();
     let outcome = work();
-    let took = begun.elapsed();
+    let took = started.elapsed();
     if let Some(histogram) = histogram {
         histogram.observe_seconds(took);
     }
     (outcome, took)
 }
 
-impl Disk for Measured {
+impl Disk for MeasuredDisk {
     fn open(&self, path: &Path, options: OpenOptions) -> io::Result<Box<dyn File>> {
         let file = self.disk.open(path, options)?;
-        Ok(Box::new(MeasuredFile { file, part: Part::of(path), syncs: self.syncs, opened: Instant::now() }))
+        Ok(Box::new(MeasuredFile { file, kind: FileKind::of(path), syncs: self.syncs, opened: Instant::now() }))
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
@@ -127,11 +127,11 @@ impl Disk for Measured {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.release.after(to, || self.disk.rename(from, to))
+        self.reclaimer.unlink_with(to, || self.disk.rename(from, to))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.release.after(path, || self.disk.remove_file(path))
+        self.reclaimer.unlink_with(path, || self.disk.remove_file(path))
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
@@ -140,7 +140,7 @@ impl Disk for Measured {
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         self.disk.sync_dir(path)?;
-        self.release.synced(path);
+        self.reclaimer.on_dir_synced(path);
         Ok(())
     }
 
@@ -154,12 +154,12 @@ impl File for MeasuredFile {
         self.file.read_at(buf, offset)
     }
 
-    fn read_at_once(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
-        self.file.read_at_once(buf, offset)
+    fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
+        self.file.try_read_at(buf, offset)
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        if self.part != Part::Log {
+        if self.kind != FileKind::Wal {
             return self.file.write_at(buf, offset);
         }
         metrics::WAL_WRITE_BYTES.add(i64::try_from(buf.len()).unwrap_or(i64::MAX));
@@ -167,11 +167,11 @@ impl File for MeasuredFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.synced(|| self.file.sync_data())
+        self.timed_sync(|| self.file.sync_data())
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        self.synced(|| self.file.sync_all())
+        self.timed_sync(|| self.file.sync_all())
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -191,7 +191,7 @@ impl File for MeasuredFile {
     }
 
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
-        timed((self.part == Part::Log).then_some(&metrics::WAL_WRITE), || self.file.write_zeros(offset, len)).0
+        timed((self.kind == FileKind::Wal).then_some(&metrics::WAL_WRITE), || self.file.write_zeros(offset, len)).0
     }
 
     fn evict(&self) {
@@ -212,23 +212,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_known_by_their_names() {
-        for (name, part) in [
-            ("member/wal/0000000000000000-0000000000000000.wal", Part::Log),
-            ("member/wal/0.tmp", Part::Log),
-            ("member/snap/0000000000000002-0000000000000011.snap", Part::Snapshot),
-            ("member/snap/0000000000000011.snap.db", Part::Image),
-            ("member/snap/db", Part::PageStore),
-            ("elsewhere", Part::Other),
+    fn files_are_classified_by_name() {
+        for (name, kind) in [
+            ("member/wal/0000000000000000-0000000000000000.wal", FileKind::Wal),
+            ("member/wal/0.tmp", FileKind::Wal),
+            ("member/snap/0000000000000002-0000000000000011.snap", FileKind::Snapshot),
+            ("member/snap/0000000000000011.snap.db", FileKind::DbSnapshot),
+            ("member/snap/db", FileKind::Backend),
+            ("elsewhere", FileKind::Other),
         ] {
-            assert_eq!(Part::of(Path::new(name)), part, "{name}");
+            assert_eq!(FileKind::of(Path::new(name)), kind, "{name}");
         }
     }
 
     #[test]
-    fn syncs_of_the_log_that_everybody_waits_for_are_told_of() {
+    fn only_slow_wal_syncs_log_a_warning() {
         let (second, more) = (Duration::from_secs(1), Duration::from_millis(1001));
-        assert!(slow(Part::Log, more).is_some_and(|note| note.message == "slow fdatasync"));
-        assert!(slow(Part::Log, second).is_none() && slow(Part::PageStore, more).is_none());
+        assert!(slow_sync_warning(FileKind::Wal, more).is_some_and(|note| note.message == "slow fdatasync"));
+        assert!(slow_sync_warning(FileKind::Wal, second).is_none() && slow_sync_warning(FileKind::Backend, more).is_none());
     }
 }

@@ -1,7 +1,7 @@
 //! Log lines for the driver's events, with the messages, levels and field names of Go etcd.
 
 use crate::config::{Config, Url};
-use crate::logging::Note;
+use crate::logging::LogRecord;
 use api::version::Version;
 use server::{Layout, Member};
 use std::sync::OnceLock;
@@ -25,13 +25,13 @@ fn urls(urls: &[Url]) -> Vec<String> {
 }
 
 pub fn size_text(bytes: i64) -> String {
-    go::bytes_text(u64::try_from(bytes).unwrap_or(0))
+    go::format_bytes(u64::try_from(bytes).unwrap_or(0))
 }
 
 /// Adds the path of the backend file to a fatal log line, once the backend has been opened.
-pub fn with_backend_path(note: Note) -> Note {
+pub fn with_backend_path(note: LogRecord) -> LogRecord {
     match BACKEND_PATH.get() {
-        Some(path) => note.text("backend-path", path),
+        Some(path) => note.with_str("backend-path", path),
         None => note,
     }
 }
@@ -172,7 +172,7 @@ pub struct SnapshotSave {
 
 impl SnapshotSave {
     pub fn start(total_bytes: u64, storage_version: &str) -> SnapshotSave {
-        info!(total_bytes, size = go::bytes_text(total_bytes), storage_version, "sending database snapshot to client");
+        info!(total_bytes, size = go::format_bytes(total_bytes), storage_version, "sending database snapshot to client");
         SnapshotSave {
             total_bytes,
             storage_version: storage_version.to_owned(),
@@ -195,7 +195,7 @@ impl SnapshotSave {
 impl Drop for SnapshotSave {
     fn drop(&mut self) {
         let (total_bytes, storage_version) = (self.total_bytes, &self.storage_version);
-        let (size, took) = (go::bytes_text(total_bytes), go::format_duration(self.started.elapsed()));
+        let (size, took) = (go::format_bytes(total_bytes), go::format_duration(self.started.elapsed()));
         match self.finished {
             true => info!(total_bytes, size, took, storage_version, "successfully sent database snapshot to client"),
             false => {

@@ -7,7 +7,7 @@ use super::peers::Peers;
 /// How long after startup to wait for peer connections (etcd `ConnReadTimeout`).
 const WAIT_MS: u64 = 5_000;
 /// Interval between checks for connected peers.
-const PACE_MS: u64 = 50;
+const POLL_INTERVAL_MS: u64 = 50;
 /// Number of connected peers required to fast-forward the election ticks.
 const PEERS_MIN: usize = 2;
 
@@ -20,8 +20,8 @@ pub struct FirstElection {
 
 impl FirstElection {
     /// Starts waiting for peer connections. `enabled` is the value of `--initial-election-tick-advance`.
-    pub fn new(on: bool, now_ms: u64) -> FirstElection {
-        FirstElection { until_ms: if on { now_ms + WAIT_MS } else { 0 }, next_ms: now_ms + PACE_MS }
+    pub fn new(enabled: bool, now_ms: u64) -> FirstElection {
+        FirstElection { until_ms: if enabled { now_ms + WAIT_MS } else { 0 }, next_ms: now_ms + POLL_INTERVAL_MS }
     }
 
     /// Returns whether to fast-forward the election ticks now. Returns `true` at most once.
@@ -29,7 +29,7 @@ impl FirstElection {
         if now_ms < self.next_ms || now_ms >= self.until_ms {
             return false;
         }
-        self.next_ms = now_ms + PACE_MS;
+        self.next_ms = now_ms + POLL_INTERVAL_MS;
         let connected = peers.active_since_ms(now_ms).len();
         if connected < PEERS_MIN {
             return false;

@@ -3,11 +3,11 @@
 //! Only the leader tracks lease expiry and learner progress. Because the leader can change, a request is retried until it gets a response or times out.
 
 use super::core::Message;
-use super::{Inbox, Shared, Ticket, spawn};
+use super::{Inbox, Shared, Responder, spawn};
 use api::pb::etcdserverpb as pb;
-use rpc::peer::{self, Asker, Connector, MemberInfo, Unanswered, Url};
+use rpc::peer::{self, PeerClient, Connector, MemberInfo, PeerError, Url};
 use server::member::Outcome;
-use server::{Fatal, Request, Response, Who, access};
+use server::{Fatal, Request, Response, Principal, access};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,14 +20,14 @@ use tokio::time::{sleep, timeout};
 /// core's inbox, so that a follower accepts every burst of keepalives that the leader would accept.
 const WAITING_MAX: usize = super::start::INBOX_MAX;
 /// Maximum number of concurrently forwarded requests. Each uses its own connection, and a client may renew thousands of leases at once.
-const ASKED_AT_ONCE: usize = 128;
+const MAX_CONCURRENT: usize = 128;
 /// Delay between attempts to reach the leader.
-const PACE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 enum Job {
     /// Forward a client request to the leader.
-    Leader { ticket: Ticket, who: Who, request: Request },
+    Leader { responder: Responder, principal: Principal, request: Request },
     /// Fetch the members' versions and send them to the core thread.
     Versions(Inbox),
 }
@@ -51,13 +51,13 @@ impl Forwarder {
             .build()
             .map_err(|e| Fatal::new(format!("cannot start the forwarder: {e}")))?;
         let waiting = Arc::<AtomicUsize>::default();
-        let (count, asker) = (waiting.clone(), asker(connector));
-        let turns = Arc::new(Semaphore::new(ASKED_AT_ONCE));
+        let (count, client) = (waiting.clone(), new_client(connector));
+        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT));
         spawn("forwarder", move || {
             runtime.block_on(async move {
                 while let Some(job) = queue.recv().await {
-                    let leader = Leader { shared: shared.clone(), asker: asker.clone(), turns: turns.clone() };
-                    tokio::spawn(work(job, leader, limit, count.clone()));
+                    let context = JobContext { shared: shared.clone(), client: client.clone(), permits: permits.clone() };
+                    tokio::spawn(run_job(job, context, limit, count.clone()));
                 }
             });
         })?;
@@ -65,94 +65,94 @@ impl Forwarder {
     }
 
     /// Forwards a request to the leader, or rejects it if too many are waiting.
-    pub fn run(&self, ticket: Ticket, who: Who, request: Request) {
+    pub fn forward(&self, responder: Responder, principal: Principal, request: Request) {
         if self.waiting.fetch_add(1, Ordering::Relaxed) >= WAITING_MAX {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
-            return ticket.answer(Err(api::Error::RequestTooManyRequests));
+            return responder.respond(Err(api::Error::RequestTooManyRequests));
         }
         // Sending cannot fail, because the forwarding thread runs until the process exits.
-        drop(self.jobs.send(Job::Leader { ticket, who, request }));
+        drop(self.jobs.send(Job::Leader { responder, principal, request }));
     }
 
     /// Fetches the members' versions in the background and sends them to `core`. The core requests this only periodically, so it has no queue limit.
-    pub fn ask_versions(&self, core: Inbox) {
+    pub fn fetch_versions(&self, core: Inbox) {
         drop(self.jobs.send(Job::Versions(core)));
     }
 }
 
 /// The shared state, HTTP client and concurrency limit that a forwarding task uses.
-struct Leader {
+struct JobContext {
     shared: Arc<Shared>,
-    asker: Asker,
-    turns: Arc<Semaphore>,
+    client: PeerClient,
+    permits: Arc<Semaphore>,
 }
 
-async fn work(job: Job, leader: Leader, limit: Duration, waiting: Arc<AtomicUsize>) {
-    let Leader { shared, asker, turns } = leader;
+async fn run_job(job: Job, context: JobContext, limit: Duration, waiting: Arc<AtomicUsize>) {
+    let JobContext { shared, client, permits } = context;
     match job {
-        Job::Leader { ticket, who, request } => {
+        Job::Leader { responder, principal, request } => {
             let before = shared.applied.load_full();
             // Give a promotion the whole timeout in one attempt. A retry that overlapped the first attempt would fail because the member is no longer a learner.
-            let once = matches!(request, Request::MemberPromote(_));
-            let asker = if once { asker.with_timeout(limit) } else { asker };
-            let outcome = timeout(limit, ask(&shared, &asker, &turns, &who, &request)).await;
+            let is_promotion = matches!(request, Request::MemberPromote(_));
+            let client = if is_promotion { client.with_timeout(limit) } else { client };
+            let outcome = timeout(limit, forward_with_retry(&shared, &client, &permits, &principal, &request)).await;
             let (revision, now) = (before.auth().revision(), shared.applied.load());
             let checked = |response: Response| {
-                access::check_forwarded(&who, &request, &response, revision, &now).map(|()| response)
+                access::check_forwarded(&principal, &request, &response, revision, &now).map(|()| response)
             };
             let outcome = outcome.map(|outcome| outcome.and_then(checked));
-            let late = match shared.leader_id.load(Ordering::Relaxed) {
+            let timeout_error = match shared.leader_id.load(Ordering::Relaxed) {
                 0 => api::Error::NoLeader,
                 _ => api::Error::Timeout,
             };
-            ticket.answer(outcome.unwrap_or(Err(late)));
+            responder.respond(outcome.unwrap_or(Err(timeout_error)));
             waiting.fetch_sub(1, Ordering::Relaxed);
         }
         Job::Versions(core) => {
-            let versions = versions(&shared, &asker).await;
+            let versions = versions(&shared, &client).await;
             // Drop the result if the inbox is full; the core requests the versions again later.
             drop(core.try_send(Message::Versions(versions)));
         }
     }
 }
 
-fn asker(connector: Arc<dyn Connector>) -> Asker {
+fn new_client(connector: Arc<dyn Connector>) -> PeerClient {
     // Keep each attempt well below the request timeout, to leave time for retries.
     let (dial_timeout, timeout) = (Duration::from_secs(1), Duration::from_secs(2));
-    Asker::new(connector, dial_timeout, timeout)
+    PeerClient::new(connector, dial_timeout, timeout)
 }
 
 /// Fetches the server version of every member, including this one. An unreachable member maps to `None`.
-async fn versions(shared: &Shared, asker: &Asker) -> BTreeMap<u64, Option<String>> {
-    let mut asking = JoinSet::new();
+async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<u64, Option<String>> {
+    let mut tasks = JoinSet::new();
     for member in shared.applied.load().members() {
-        let asker = asker.clone();
-        asking.spawn(async move {
+        let client = client.clone();
+        tasks.spawn(async move {
             let urls = Url::parse_list(member.peer_ur_ls.iter().map(String::as_str)).unwrap_or_default();
             for url in urls {
-                if let Ok(versions) = peer::versions(&asker, &url).await {
+                if let Ok(versions) = peer::versions(&client, &url).await {
                     return (member.id, Some(versions.server));
                 }
             }
             (member.id, None)
         });
     }
-    asking.join_all().await.into_iter().collect()
+    tasks.join_all().await.into_iter().collect()
 }
 
 /// Sends the request to the current leader until it gets a response. The caller must apply a timeout.
-async fn ask(shared: &Shared, asker: &Asker, turns: &Semaphore, who: &Who, request: &Request) -> Outcome {
+async fn forward_with_retry(shared: &Shared, client: &PeerClient, permits: &Semaphore, principal: &Principal, request: &Request) -> Outcome {
     loop {
         for url in leader_urls(shared) {
-            let _turn = turns.acquire().await.expect("the semaphore is never closed");
+            let _permit = permits.acquire().await.expect("the semaphore is never closed");
             // Boxed, so that the many requests that only wait for a permit stay small.
-            match Box::pin(ask_once(shared, asker, &url, who, request)).await {
+            match Box::pin(forward_once(shared, client, &url, principal, request)).await {
                 Ok(response) => return Ok(response),
-                Err(Unanswered::Refused(e)) => return Err(e),
-                Err(Unanswered::Failed(why)) => tracing::debug!(error = why, "failed to forward request to the leader; retrying"),
+                Err(PeerError::Rejected(e)) => return Err(e),
+                Err(PeerError::Failed(reason)) => tracing::debug!(error = reason, "failed to forward request to the leader; retrying"),
             }
         }
-        sleep(PACE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -163,43 +163,43 @@ fn leader_urls(shared: &Shared) -> Vec<Url> {
     Url::parse_list(urls.iter().map(String::as_str)).unwrap_or_default()
 }
 
-async fn ask_once(
+async fn forward_once(
     shared: &Shared,
-    asker: &Asker,
+    client: &PeerClient,
     url: &Url,
-    who: &Who,
+    principal: &Principal,
     request: &Request,
-) -> Result<Response, Unanswered> {
+) -> Result<Response, PeerError> {
     // As in Go etcd, take the header before forwarding, so that a client that watches from its revision misses no events.
     let header = Some(shared.applied.load().header());
     match request {
         Request::LeaseKeepAlive(r) => {
-            let ttl = match peer::renew_lease(asker, url, r.id).await {
+            let ttl = match peer::renew_lease(client, url, r.id).await {
                 // Report a missing lease as TTL 0, as the leader does for its own clients.
-                Err(Unanswered::Refused(api::Error::LeaseNotFound)) => 0,
+                Err(PeerError::Rejected(api::Error::LeaseNotFound)) => 0,
                 other => other?,
             };
             Ok(Response::LeaseKeepAlive(pb::LeaseKeepAliveResponse { header, id: r.id, ttl }))
         }
         Request::LeaseTimeToLive(r) => {
-            let gone = pb::LeaseTimeToLiveResponse { header, id: r.id, ttl: -1, ..Default::default() };
-            match peer::lease_time_to_live(asker, url, r.id, r.keys).await {
+            let not_found = pb::LeaseTimeToLiveResponse { header, id: r.id, ttl: -1, ..Default::default() };
+            match peer::lease_time_to_live(client, url, r.id, r.keys).await {
                 Ok(lease) => Ok(Response::LeaseTimeToLive(pb::LeaseTimeToLiveResponse {
                     ttl: lease.ttl,
                     granted_ttl: lease.granted_ttl,
                     keys: lease.keys,
-                    ..gone
+                    ..not_found
                 })),
-                Err(Unanswered::Refused(api::Error::LeaseNotFound)) => Ok(Response::LeaseTimeToLive(gone)),
+                Err(PeerError::Rejected(api::Error::LeaseNotFound)) => Ok(Response::LeaseTimeToLive(not_found)),
                 Err(e) => Err(e),
             }
         }
         Request::MemberPromote(r) => {
-            let members = peer::promote(asker, url, r.id, who.token()).await?.into_iter().map(member).collect();
+            let members = peer::promote(client, url, r.id, principal.token()).await?.into_iter().map(member).collect();
             let header = header.map(|header| pb::ResponseHeader { revision: 0, ..header });
             Ok(Response::MemberPromote(pb::MemberPromoteResponse { header, members }))
         }
-        other => Err(Unanswered::Failed(format!("request type cannot be forwarded: {other:?}"))),
+        other => Err(PeerError::Failed(format!("request type cannot be forwarded: {other:?}"))),
     }
 }
 

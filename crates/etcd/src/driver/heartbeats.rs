@@ -7,21 +7,21 @@ use std::time::{Duration, Instant};
 use tracing::warn;
 
 /// Tracks the timing of this member's outgoing heartbeats.
-pub struct Heartbeats {
+pub struct HeartbeatMonitor {
     interval: Duration,
     /// Term and time of the last heartbeat to each peer. A gap between different terms does not count as late.
     last: BTreeMap<u64, (u64, Instant)>,
 }
 
-impl Heartbeats {
-    pub fn new(interval: Duration) -> Heartbeats {
-        Heartbeats { interval, last: BTreeMap::new() }
+impl HeartbeatMonitor {
+    pub fn new(interval: Duration) -> HeartbeatMonitor {
+        HeartbeatMonitor { interval, last: BTreeMap::new() }
     }
 
     /// Inspects outgoing messages, and logs and counts late heartbeats.
-    pub fn watch(&mut self, messages: &[Message], now: Instant) {
+    pub fn observe(&mut self, messages: &[Message], now: Instant) {
         for message in messages.iter().filter(|message| message.kind == MessageType::MsgHeartbeat) {
-            let Some(exceeded) = self.late(message, now) else { continue };
+            let Some(exceeded) = self.record(message, now) else { continue };
             metrics::HEARTBEAT_FAILURES.inc();
             warn!(
                 to = format!("{:x}", message.to),
@@ -34,7 +34,7 @@ impl Heartbeats {
     }
 
     /// Records a heartbeat. If more than two intervals have passed since the previous one, returns the excess.
-    fn late(&mut self, message: &Message, now: Instant) -> Option<Duration> {
+    fn record(&mut self, message: &Message, now: Instant) -> Option<Duration> {
         let (term, last) = self.last.insert(message.to, (message.term, now))?;
         let exceeded = now.saturating_duration_since(last).checked_sub(2 * self.interval)?;
         (term == message.term && !exceeded.is_zero()).then_some(exceeded)
@@ -46,12 +46,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_heartbeat_is_late_after_two_intervals_of_the_same_term() {
+    fn heartbeat_is_late_after_two_intervals_in_same_term() {
         let interval = Duration::from_millis(100);
-        let (begin, mut heartbeats) = (Instant::now(), Heartbeats::new(interval));
+        let (begin, mut heartbeats) = (Instant::now(), HeartbeatMonitor::new(interval));
         let mut late = |to, term, intervals| {
             let message = Message { kind: MessageType::MsgHeartbeat, to, term, ..Message::default() };
-            heartbeats.late(&message, begin + intervals * interval)
+            heartbeats.record(&message, begin + intervals * interval)
         };
         assert_eq!(late(2, 1, 0), None);
         assert_eq!(late(2, 1, 2), None);

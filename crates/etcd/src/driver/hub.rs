@@ -9,8 +9,8 @@ use super::readers::{Job, Readers};
 use super::{Clock, Shared, core};
 use api::pb::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
-use rpc::{Caller, Told, metrics};
-use server::{WatchAccess, Who, access};
+use rpc::{Caller, WatchOutput, metrics};
+use server::{WatchAccess, Principal, access};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,13 +24,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 /// Capacity of the watch hub's input queue.
 const INPUT_MAX: usize = 4096;
 /// Interval at which the hub checks whether slow streams have drained. Go etcd retries victim watchers at the same interval.
-const PACE_MS: u64 = 10;
+const POLL_INTERVAL_MS: u64 = 10;
 /// Timer interval of the watch hub while no stream is blocked.
 const IDLE_MS: u64 = 50;
 /// How long the watch hub sleeps while there are no streams.
-const ASLEEP: Duration = Duration::from_secs(3600);
+const NO_STREAMS_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long to let changes accumulate while no synced watcher needs them. Waking for each change would cost 5% of a CPU.
-const DOZE: Duration = Duration::from_millis(2);
+const BATCH_DELAY: Duration = Duration::from_millis(2);
 /// Maximum number of inputs that the hub handles before it checks the stream outboxes again.
 const BATCH_MAX: usize = 1024;
 /// Capacity of a watch stream's outbox. It must hold everything applied before the network thread next runs, such as a batch from 1,000 clients. With Go etcd's 128 (`chanBufLen`), even fast watchers became unsynced and lagged by tens of milliseconds.
@@ -40,23 +40,23 @@ const STREAM_CHANNEL: usize = OUTBOX_MAX + 64;
 /// Maximum number of requests per watch stream that may be queued for the hub.
 const REQUESTS_MAX: usize = 16;
 /// Free slots that a watch stream's response channel must have before its next request is accepted. This stops a client that sends requests without reading responses.
-const ANSWERS_ROOM: usize = 48;
+const MIN_FREE_SLOTS: usize = 48;
 /// Polling interval while waiting for a watch client to read its responses.
-const ANSWERS_PACE: Duration = Duration::from_millis(2);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A message to the watch hub thread.
 #[derive(Debug)]
 pub enum Message {
     Open {
         stream: StreamId,
-        responses: mpsc::Sender<Told>,
+        responses: mpsc::Sender<WatchOutput>,
         taken: Arc<AtomicUsize>,
         alive: oneshot::Sender<()>,
     },
     /// A client's watch request, holding one of its stream's [`REQUESTS_MAX`] permits. It is boxed to keep the enum small.
     Request {
         stream: StreamId,
-        who: Who,
+        principal: Principal,
         request: Box<pb::WatchRequest>,
         permit: OwnedSemaphorePermit,
     },
@@ -97,12 +97,12 @@ impl Feed {
     }
 
     /// Records that changes were skipped, so watchers must read them from history.
-    pub fn lose(&self) {
+    pub fn mark_gap(&self) {
         self.gap.set(true);
     }
 
     /// Notifies the hub of skipped changes, once its queue has capacity again.
-    pub fn mend(&self, applied: &Applied) {
+    pub fn resync_if_needed(&self, applied: &Applied) {
         if self.gap.get() {
             let message = Message::Resync { revision: applied.revision(), term: applied.term() };
             self.gap.set(matches!(self.inbox.try_send(message), Err(TrySendError::Full(_))));
@@ -143,11 +143,11 @@ struct Client {
 
 impl Client {
     /// Authenticates the client. This runs for each watch request, because a token can expire while the stream is open.
-    async fn who(&self) -> Who {
+    async fn principal(&self) -> Principal {
         while !self.shared.catch_up().await {}
         match self.caller == Caller::default() {
-            true => Who::Stranger,
-            false => self.shared.auth.judge_patiently(&self.caller, || self.shared.applied.load_full()).await,
+            true => Principal::Anonymous,
+            false => self.shared.auth.authenticate(&self.caller, || self.shared.applied.load_full()).await,
         }
     }
 }
@@ -157,14 +157,14 @@ async fn forward(
     stream: StreamId,
     client: Client,
     mut requests: mpsc::Receiver<pb::WatchRequest>,
-    responses: mpsc::Sender<Told>,
+    responses: mpsc::Sender<WatchOutput>,
     taken: Arc<AtomicUsize>,
 ) {
     let closed = responses.clone();
     // `dropped` completes when the hub drops the stream. This task must then exit, or its sender would keep the response channel open.
     let (alive, mut dropped) = oneshot::channel();
     let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
-    if !put(&inbox, Message::Open { stream, responses, taken, alive }).await {
+    if !send_to_hub(&inbox, Message::Open { stream, responses, taken, alive }).await {
         return;
     }
     loop {
@@ -174,12 +174,12 @@ async fn forward(
             request = requests.recv() => match request {
                 Some(request) => {
                     let Some(permit) = admit(&permits, &closed).await else { break };
-                    let who = tokio::select! {
+                    let principal = tokio::select! {
                         () = closed.closed() => break,
-                        who = client.who() => who,
+                        principal = client.principal() => principal,
                     };
                     let request = Box::new(request);
-                    if !put(&inbox, Message::Request { stream, who, request, permit }).await {
+                    if !send_to_hub(&inbox, Message::Request { stream, principal, request, permit }).await {
                         return;
                     }
                 }
@@ -191,22 +191,22 @@ async fn forward(
             },
         }
     }
-    put(&inbox, Message::Close { stream }).await;
+    send_to_hub(&inbox, Message::Close { stream }).await;
 }
 
 /// Waits until the client has read enough responses, then returns a request permit, or `None` if the client disconnected. As in Go etcd, no further requests are read meanwhile.
-async fn admit(permits: &Arc<Semaphore>, responses: &mpsc::Sender<Told>) -> Option<OwnedSemaphorePermit> {
-    while responses.capacity() < ANSWERS_ROOM {
+async fn admit(permits: &Arc<Semaphore>, responses: &mpsc::Sender<WatchOutput>) -> Option<OwnedSemaphorePermit> {
+    while responses.capacity() < MIN_FREE_SLOTS {
         if responses.is_closed() {
             return None;
         }
-        tokio::time::sleep(ANSWERS_PACE).await;
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
     permits.clone().acquire_owned().await.ok()
 }
 
 /// Sends a message to the hub, waiting for queue capacity without blocking the network thread. Returns `false` if the hub has stopped.
-async fn put(inbox: &Sender<Message>, mut message: Message) -> bool {
+async fn send_to_hub(inbox: &Sender<Message>, mut message: Message) -> bool {
     loop {
         match inbox.try_send(message) {
             Ok(()) => return true,
@@ -217,27 +217,27 @@ async fn put(inbox: &Sender<Message>, mut message: Message) -> bool {
     }
 }
 
-struct Outlet {
-    responses: mpsc::Sender<Told>,
+struct Outbox {
+    responses: mpsc::Sender<WatchOutput>,
     /// Number of responses that the transport has consumed since the hub last checked.
     taken: Arc<AtomicUsize>,
     /// Number of responses sent but not yet known to be consumed.
     outstanding: usize,
     /// Responses that did not fit in the channel, mostly from canceling many watchers at once. They are bounded by the stream's watcher count, because requests are accepted only as responses drain.
-    overflow: VecDeque<Told>,
+    overflow: VecDeque<WatchOutput>,
     /// Dropping this ends the task that forwards the stream's requests.
     _alive: oneshot::Sender<()>,
 }
 
-impl Outlet {
-    fn new(responses: mpsc::Sender<Told>, taken: Arc<AtomicUsize>, alive: oneshot::Sender<()>) -> Outlet {
-        Outlet { responses, taken, outstanding: 0, overflow: VecDeque::new(), _alive: alive }
+impl Outbox {
+    fn new(responses: mpsc::Sender<WatchOutput>, taken: Arc<AtomicUsize>, alive: oneshot::Sender<()>) -> Outbox {
+        Outbox { responses, taken, outstanding: 0, overflow: VecDeque::new(), _alive: alive }
     }
 
     /// Sends one item that counts as `count` responses for flow control.
-    fn send(&mut self, told: Told, count: usize) {
+    fn send(&mut self, output: WatchOutput, count: usize) {
         self.outstanding += count;
-        self.overflow.push_back(told);
+        self.overflow.push_back(output);
         self.flush();
     }
 
@@ -258,13 +258,13 @@ pub struct Runner {
     hub: Hub,
     access: WatchAccess,
     inputs: Receiver<Message>,
-    outlets: BTreeMap<u64, Outlet>,
+    outboxes: BTreeMap<u64, Outbox>,
     /// IDs of the streams that may have unconsumed responses.
     waiting: BTreeSet<u64>,
     /// Current interval for checking whether clients have consumed responses. It drops to 1 ms while they do, because a stream can have many more watchers with distinct events than outbox slots.
-    pace_ms: u64,
+    poll_interval_ms: u64,
     /// Time of the last hub tick, which visits all streams.
-    looked_ms: u64,
+    last_tick_ms: u64,
     readers: Readers,
     feed: Feed,
     core: super::Inbox,
@@ -272,7 +272,7 @@ pub struct Runner {
     clock: Clock,
     jitter: u64,
     /// Requests that wait, in order, for the hub to reach the given revision. The per-stream permits bound their number.
-    early: VecDeque<(i64, Message)>,
+    deferred: VecDeque<(i64, Message)>,
 }
 
 /// Creates the watch hub's input queue, and returns its two sending handles and its receiver.
@@ -296,17 +296,17 @@ impl Runner {
             hub,
             access: WatchAccess::default(),
             inputs,
-            outlets: BTreeMap::new(),
+            outboxes: BTreeMap::new(),
             waiting: BTreeSet::new(),
-            pace_ms: PACE_MS,
-            looked_ms: 0,
+            poll_interval_ms: POLL_INTERVAL_MS,
+            last_tick_ms: 0,
             readers,
             feed,
             core,
             shared,
             clock,
             jitter: 0x9e37_79b9_7f4a_7c15,
-            early: VecDeque::new(),
+            deferred: VecDeque::new(),
         }
     }
 
@@ -314,30 +314,30 @@ impl Runner {
     pub fn run(mut self) {
         let mut effects = Vec::new();
         loop {
-            let message = self.inputs.try_iter().next().or_else(|| self.sleep());
+            let message = self.inputs.try_iter().next().or_else(|| self.wait_for_message());
             // Account for consumed responses first. An outbox that only appears full would make its watchers unsynced.
             let taken = self.give_credit(&mut effects);
             for message in message.into_iter().chain(self.inputs.try_iter().take(BATCH_MAX)) {
-                self.take(message, &mut effects);
+                self.handle_or_defer(message, &mut effects);
             }
-            self.pace_ms = if taken { 1 } else { (2 * self.pace_ms).min(PACE_MS) };
+            self.poll_interval_ms = if taken { 1 } else { (2 * self.poll_interval_ms).min(POLL_INTERVAL_MS) };
             // Rate-limit ticks, because each one visits all streams and there may be thousands.
             let now_ms = self.clock.now_ms();
-            if now_ms >= self.looked_ms + PACE_MS || self.outlets.is_empty() {
-                self.looked_ms = now_ms;
+            if now_ms >= self.last_tick_ms + POLL_INTERVAL_MS || self.outboxes.is_empty() {
+                self.last_tick_ms = now_ms;
                 self.hub.handle(Input::Tick { now_ms }, &mut effects);
-                self.count();
+                self.update_metrics();
             }
-            self.carry_out(&mut effects);
+            self.execute_effects(&mut effects);
         }
     }
 
     /// Waits for the next message. Returns `None` when it is time to poll the streams.
-    fn sleep(&self) -> Option<Message> {
-        let message = self.inputs.recv_timeout(self.pace()).ok()?;
+    fn wait_for_message(&self) -> Option<Message> {
+        let message = self.inputs.recv_timeout(self.poll_timeout()).ok()?;
         if let Message::Published { .. } = message {
             match self.hub.only_waits_for_history() {
-                true => std::thread::sleep(DOZE),
+                true => std::thread::sleep(BATCH_DELAY),
                 // These writes also woke a network thread. If it shares this CPU, let it send their responses first.
                 false => std::thread::yield_now(),
             }
@@ -345,36 +345,36 @@ impl Runner {
         Some(message)
     }
 
-    fn count(&self) {
+    fn update_metrics(&self) {
         let counts = self.hub.counts();
         let gauge = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
         metrics::WATCH_STREAMS.set(gauge(counts.streams));
         metrics::WATCHERS.set(gauge(counts.watchers));
         metrics::SLOW_WATCHERS.set(gauge(counts.slow));
         metrics::EVENTS.set(counts.events);
-        metrics::PENDING_EVENTS.set(gauge(self.outlets.values().map(|outlet| outlet.outstanding).sum()));
+        metrics::PENDING_EVENTS.set(gauge(self.outboxes.values().map(|outbox| outbox.outstanding).sum()));
     }
 
     /// Returns how long to wait for input: briefly if an outbox may be full, and otherwise until the next progress notification check.
-    fn pace(&self) -> Duration {
-        if self.outlets.is_empty() {
-            return ASLEEP;
+    fn poll_timeout(&self) -> Duration {
+        if self.outboxes.is_empty() {
+            return NO_STREAMS_TIMEOUT;
         }
         // Only the hub tracks an outbox's byte limit. Reaching it makes watchers unsynced, so use that as the signal.
-        let may_be_full = |outlet: &Outlet| self.hub.has_laggards() || outlet.outstanding >= OUTBOX_MAX;
-        let wants_room = self.waiting.iter().filter_map(|id| self.outlets.get(id)).any(may_be_full);
-        Duration::from_millis(if wants_room { self.pace_ms } else { IDLE_MS })
+        let may_be_full = |outbox: &Outbox| self.hub.has_unsynced() || outbox.outstanding >= OUTBOX_MAX;
+        let is_blocked = self.waiting.iter().filter_map(|id| self.outboxes.get(id)).any(may_be_full);
+        Duration::from_millis(if is_blocked { self.poll_interval_ms } else { IDLE_MS })
     }
 
-    fn take(&mut self, message: Message, effects: &mut Vec<Effect>) {
+    fn handle_or_defer(&mut self, message: Message, effects: &mut Vec<Effect>) {
         if let Message::Request { .. } = message {
-            let present = self.shared.applied.load().revision();
-            if present > self.hub.revision() || !self.early.is_empty() {
-                return self.early.push_back((present, message));
+            let revision = self.shared.applied.load().revision();
+            if revision > self.hub.revision() || !self.deferred.is_empty() {
+                return self.deferred.push_back((revision, message));
             }
         }
         self.handle(message, effects);
-        while let Some((_, message)) = self.early.pop_front_if(|(present, _)| *present <= self.hub.revision()) {
+        while let Some((_, message)) = self.deferred.pop_front_if(|(revision, _)| *revision <= self.hub.revision()) {
             self.handle(message, effects);
         }
     }
@@ -386,21 +386,21 @@ impl Runner {
         self.review_access(&applied, effects);
         let input = match message {
             Message::Open { stream, responses, taken, alive } => {
-                if self.outlets.is_empty() {
-                    self.wake_up(effects);
+                if self.outboxes.is_empty() {
+                    self.subscribe(effects);
                 }
-                self.outlets.insert(stream.0, Outlet::new(responses, taken, alive));
-                Input::Open { stream, now_ms, jitter_ms: self.draw_jitter() }
+                self.outboxes.insert(stream.0, Outbox::new(responses, taken, alive));
+                Input::Open { stream, now_ms, jitter_ms: self.next_jitter() }
             }
-            Message::Request { stream, who, request, permit } => {
+            Message::Request { stream, principal, request, permit } => {
                 drop(permit);
-                let permitted = self.authorize(stream, &who, &request, &applied);
+                let permitted = self.authorize(stream, &principal, &request, &applied);
                 Input::Request { stream, request: *request, permitted }
             }
             Message::Close { stream } => {
-                self.outlets.remove(&stream.0);
+                self.outboxes.remove(&stream.0);
                 self.access.closed(stream);
-                if self.outlets.is_empty() {
+                if self.outboxes.is_empty() {
                     self.feed.watched.store(false, Ordering::SeqCst);
                 }
                 Input::Close { stream }
@@ -410,35 +410,35 @@ impl Runner {
             Message::History(result) => Input::HistoryRead(result),
         };
         self.hub.handle(input, effects);
-        self.carry_out(effects);
+        self.execute_effects(effects);
     }
 
     fn authorize(
         &mut self,
         stream: StreamId,
-        who: &Who,
+        principal: &Principal,
         request: &pb::WatchRequest,
         applied: &Applied,
     ) -> Result<(), api::Error> {
         if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
-            access::check_watch(who, create, applied)?;
-            self.access.permitted(stream, who);
+            access::check_watch(principal, create, applied)?;
+            self.access.permitted(stream, principal);
         }
         Ok(())
     }
 
     /// Ends the watchers and streams that have lost their access in `applied`.
     fn review_access(&mut self, applied: &Applied, effects: &mut Vec<Effect>) {
-        for (stream, why) in self.access.review(applied.auth(), &mut self.hub, effects) {
-            if let Some(outlet) = self.outlets.get_mut(&stream.0) {
-                outlet.send(Told::Revoked(why), 1);
+        for (stream, reason) in self.access.review(applied.auth(), &mut self.hub, effects) {
+            if let Some(outbox) = self.outboxes.get_mut(&stream.0) {
+                outbox.send(WatchOutput::Revoked(reason), 1);
                 self.waiting.insert(stream.0);
             }
         }
     }
 
     /// Subscribes to the core's changes, then advances the hub to the current revision.
-    fn wake_up(&mut self, effects: &mut Vec<Effect>) {
+    fn subscribe(&mut self, effects: &mut Vec<Effect>) {
         self.feed.watched.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
         let applied = self.shared.applied.load();
@@ -446,7 +446,7 @@ impl Runner {
     }
 
     /// Returns a pseudo-random offset of up to a tenth of the progress interval, so that streams do not all send progress notifications at once.
-    fn draw_jitter(&mut self) -> u64 {
+    fn next_jitter(&mut self) -> u64 {
         self.jitter ^= self.jitter << 13;
         self.jitter ^= self.jitter >> 7;
         self.jitter ^= self.jitter << 17;
@@ -456,16 +456,16 @@ impl Runner {
     /// Returns flow control credit to the hub for consumed responses. The result is whether there were any.
     fn give_credit(&mut self, effects: &mut Vec<Effect>) -> bool {
         let mut credits = Vec::new();
-        let outlets = &mut self.outlets;
+        let outboxes = &mut self.outboxes;
         self.waiting.retain(|id| {
-            let Some(outlet) = outlets.get_mut(id) else { return false };
-            outlet.flush();
-            let taken = outlet.taken.swap(0, Ordering::Relaxed);
+            let Some(outbox) = outboxes.get_mut(id) else { return false };
+            outbox.flush();
+            let taken = outbox.taken.swap(0, Ordering::Relaxed);
             if taken > 0 {
-                outlet.outstanding = outlet.outstanding.saturating_sub(taken);
+                outbox.outstanding = outbox.outstanding.saturating_sub(taken);
                 credits.push((StreamId(*id), taken));
             }
-            outlet.outstanding > 0
+            outbox.outstanding > 0
         });
         let taken = !credits.is_empty();
         for (stream, n) in credits {
@@ -474,7 +474,7 @@ impl Runner {
         taken
     }
 
-    fn carry_out(&mut self, effects: &mut Vec<Effect>) {
+    fn execute_effects(&mut self, effects: &mut Vec<Effect>) {
         for effect in effects.drain(..) {
             match effect {
                 Effect::Send { stream, response } => self.send(stream, response),
@@ -486,20 +486,20 @@ impl Runner {
     }
 
     fn send(&mut self, stream: StreamId, response: pb::WatchResponse) {
-        let Some(outlet) = self.outlets.get_mut(&stream.0) else { return };
+        let Some(outbox) = self.outboxes.get_mut(&stream.0) else { return };
         // In Go etcd, create and cancel responses take a separate path that does not reach this failpoint.
-        let is_answer = response.created || response.canceled;
-        if !is_answer {
+        let is_control = response.created || response.canceled;
+        if !is_control {
             failpoint::point!("beforeSendWatchResponse");
         }
-        let (begun, events) = (Instant::now(), response.events.len());
-        outlet.send(Told::Response(response), 1);
+        let (started, events) = (Instant::now(), response.events.len());
+        outbox.send(WatchOutput::Response(response), 1);
         self.waiting.insert(stream.0);
         match events {
-            0 if is_answer => metrics::WATCH_CONTROL.observe_seconds(begun.elapsed()),
-            0 => metrics::WATCH_PROGRESS.observe_seconds(begun.elapsed()),
+            0 if is_control => metrics::WATCH_CONTROL.observe_seconds(started.elapsed()),
+            0 => metrics::WATCH_PROGRESS.observe_seconds(started.elapsed()),
             events => {
-                let took = begun.elapsed().as_secs_f64();
+                let took = started.elapsed().as_secs_f64();
                 metrics::WATCH_SEND.observe(took);
                 metrics::WATCH_SEND_PER_EVENT.observe(took / events as f64);
             }
@@ -507,12 +507,12 @@ impl Runner {
     }
 
     fn send_burst(&mut self, stream: StreamId, burst: Burst) {
-        let Some(outlet) = self.outlets.get_mut(&stream.0) else { return };
+        let Some(outbox) = self.outboxes.get_mut(&stream.0) else { return };
         failpoint::point!("beforeSendWatchResponse");
-        let (begun, count) = (Instant::now(), burst.count());
-        outlet.send(Told::Burst(burst), count);
+        let (started, count) = (Instant::now(), burst.count());
+        outbox.send(WatchOutput::Burst(burst), count);
         self.waiting.insert(stream.0);
-        let took = begun.elapsed().as_secs_f64();
+        let took = started.elapsed().as_secs_f64();
         metrics::WATCH_SEND.observe(took);
         metrics::WATCH_SEND_PER_EVENT.observe(took / count.max(1) as f64);
     }

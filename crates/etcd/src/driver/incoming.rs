@@ -2,8 +2,8 @@
 
 use disk::RealDisk;
 use rpc::metrics;
-use rpc::peer::ImageSink;
-use server::member::image_name;
+use rpc::peer::DbSnapshotSink;
+use server::member::db_snapshot_name;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -15,38 +15,38 @@ use std::time::Instant;
 const SYNC_EVERY: usize = 4 << 20;
 
 /// Counter for unique temporary file names. Two transfers with the same index can overlap when a leader is reelected, and late data from the first must not corrupt the second.
-static RECEIVED: AtomicU64 = AtomicU64::new(0);
+static NEXT_TRANSFER_ID: AtomicU64 = AtomicU64::new(0);
 
-pub struct Incoming {
+pub struct IncomingSnapshot {
     /// The raft index of the snapshot.
     index: u64,
     file: File,
     temporary: PathBuf,
     path: PathBuf,
-    begun: Instant,
+    started: Instant,
     /// Bytes written since the last sync.
     unsynced: usize,
 }
 
-impl Incoming {
+impl IncomingSnapshot {
     /// Creates the temporary file for the database snapshot at `index`.
     ///
     /// # Errors
     /// The file could not be created in `dir`.
-    pub fn create(folder: &Path, index: u64) -> io::Result<Incoming> {
-        let temporary = folder.join(format!("tmp.{index}.{}", RECEIVED.fetch_add(1, Ordering::Relaxed)));
+    pub fn create(dir: &Path, index: u64) -> io::Result<IncomingSnapshot> {
+        let temporary = dir.join(format!("tmp.{index}.{}", NEXT_TRANSFER_ID.fetch_add(1, Ordering::Relaxed)));
         // The file becomes the backend, which holds every key and the password hashes.
         let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary);
         let file = file.map_err(failed("create", &temporary))?;
-        let path = folder.join(image_name(index));
-        Ok(Incoming { index, file, temporary, path, begun: Instant::now(), unsynced: 0 })
+        let path = dir.join(db_snapshot_name(index));
+        Ok(IncomingSnapshot { index, file, temporary, path, started: Instant::now(), unsynced: 0 })
     }
 
     /// Checks that the database's consistent index matches the raft snapshot.
     ///
     /// A Go etcd leader that was killed may send a database that is ahead of its raft snapshot. It cannot be installed, because the entries in between would be missing from the WAL. The leader retries when the transfer fails.
     fn check(&self) -> io::Result<()> {
-        let stored = store::stored_index(RealDisk::shared(), &self.temporary).map_err(io::Error::other);
+        let stored = store::read_consistent_index(RealDisk::shared(), &self.temporary).map_err(io::Error::other);
         let stored = stored.map_err(failed("read", &self.temporary))?;
         match stored == self.index {
             true => Ok(()),
@@ -57,7 +57,7 @@ impl Incoming {
     }
 
     /// Renames the temporary file to its final name and syncs the directory.
-    fn keep(&self) -> io::Result<()> {
+    fn persist(&self) -> io::Result<()> {
         std::fs::rename(&self.temporary, &self.path).map_err(failed("rename to", &self.path))?;
         failpoint::point!("snapDBRenameBeforeDirSync");
         failpoint::point!("snapDBDirSyncError", |v| return Err(io::Error::other(v.to_string())));
@@ -71,7 +71,7 @@ fn failed<'a>(operation: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> i
     move |e| io::Error::new(e.kind(), format!("{operation} {}: {e}", path.display()))
 }
 
-impl ImageSink for Incoming {
+impl DbSnapshotSink for IncomingSnapshot {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all(bytes).map_err(failed("write", &self.temporary))?;
         self.unsynced += bytes.len();
@@ -90,10 +90,10 @@ impl ImageSink for Incoming {
             self.abandon();
             return Err(e);
         }
-        self.keep()?;
+        self.persist()?;
         let bytes = self.file.metadata().map_or(0, |metadata| metadata.len());
-        tracing::info!(path = %self.path.display(), bytes, size = go::bytes_text(bytes), "saved database snapshot to disk");
-        metrics::SNAP_DB_SAVE.observe_seconds(self.begun.elapsed());
+        tracing::info!(path = %self.path.display(), bytes, size = go::format_bytes(bytes), "saved database snapshot to disk");
+        metrics::SNAP_DB_SAVE.observe_seconds(self.started.elapsed());
         Ok(())
     }
 
@@ -109,20 +109,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_of_one_transfer_does_not_get_into_the_next() {
-        let folder = std::env::temp_dir().join(format!("oxetcd-incoming-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        let mut first = Box::new(Incoming::create(&folder, 7).unwrap());
+    fn overlapping_transfers_use_separate_files() {
+        let dir = std::env::temp_dir().join(format!("oxetcd-incoming-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let mut first = Box::new(IncomingSnapshot::create(&dir, 7).unwrap());
         first.write(b"of the fir").unwrap();
-        let mut second = Box::new(Incoming::create(&folder, 7).unwrap());
+        let mut second = Box::new(IncomingSnapshot::create(&dir, 7).unwrap());
         second.write(b"sec").unwrap();
         first.write(b"st").unwrap();
         second.write(b"ond").unwrap();
         first.abandon();
-        second.keep().unwrap();
-        let names: Vec<_> = std::fs::read_dir(&folder).unwrap().map(|e| e.unwrap().file_name()).collect();
+        second.persist().unwrap();
+        let names: Vec<_> = std::fs::read_dir(&dir).unwrap().map(|e| e.unwrap().file_name()).collect();
         assert_eq!(names, ["0000000000000007.snap.db"]);
-        assert_eq!(std::fs::read(folder.join(&names[0])).unwrap(), b"second");
-        std::fs::remove_dir_all(&folder).unwrap();
+        assert_eq!(std::fs::read(dir.join(&names[0])).unwrap(), b"second");
+        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

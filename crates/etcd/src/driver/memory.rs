@@ -21,7 +21,7 @@ const HINT: &str = "raise the limit (ulimit -l unlimited, or systemd's LimitMEML
 /// The operating system refused although there is no limit.
 pub fn lock() -> Result<(), Fatal> {
     let limit = getrlimit(Resource::Memlock).current;
-    if let Some(bytes) = limit.filter(|_| !may_lock_all()) {
+    if let Some(bytes) = limit.filter(|_| !has_cap_ipc_lock()) {
         tracing::warn!("limit-bytes" = bytes, hint = HINT, "cannot lock memory; continuing without --memory-mlock");
         return Ok(());
     }
@@ -30,27 +30,27 @@ pub fn lock() -> Result<(), Fatal> {
 }
 
 /// Returns whether the process has `CAP_IPC_LOCK`, which exempts it from `RLIMIT_MEMLOCK`.
-fn may_lock_all() -> bool {
+fn has_cap_ipc_lock() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     effective.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok()).is_some_and(|bits| bits & IPC_LOCK != 0)
 }
 
 /// How long a background thread's arena keeps freed memory for reuse before returning it to the OS.
-const KEPT_MS: usize = 5_000;
+const DIRTY_DECAY_MS: usize = 5_000;
 
 /// Gives the calling thread its own jemalloc arena, which returns freed memory to the OS slowly.
 ///
 /// A large range frees tens of MiB at once. Returning them takes milliseconds of CPU, and the next range would spend as long faulting them back in. Use this only for long-lived threads, because arenas are never destroyed.
-pub fn keep_for_long_work() {
-    if let Err(e) = own_arena() {
+pub fn use_background_arena() {
+    if let Err(e) = create_thread_arena() {
         tracing::warn!(error = %e, "failed to create a jemalloc arena for a background thread; request latency may increase");
     }
 }
 
-fn own_arena() -> tikv_jemalloc_ctl::Result<()> {
+fn create_thread_arena() -> tikv_jemalloc_ctl::Result<()> {
     let arena: u32 = "arenas.create\0".name().read()?;
-    format!("arena.{arena}.dirty_decay_ms\0").name().write(KEPT_MS)?;
+    format!("arena.{arena}.dirty_decay_ms\0").name().write(DIRTY_DECAY_MS)?;
     "thread.arena\0".name().write(arena)
 }
 
@@ -59,13 +59,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_of_long_work_keeps_its_memory_longer_than_others() {
-        let kept_ms = || -> usize {
+    fn background_arena_has_its_own_decay_time() {
+        let decay_ms = || -> usize {
             let arena: u32 = "thread.arena\0".name().read().unwrap();
             format!("arena.{arena}.dirty_decay_ms\0").name().read().unwrap()
         };
-        let long = std::thread::spawn(move || own_arena().map(|()| kept_ms()));
-        assert_eq!(long.join().unwrap().unwrap(), KEPT_MS);
-        assert_ne!(kept_ms(), KEPT_MS);
+        let background = std::thread::spawn(move || create_thread_arena().map(|()| decay_ms()));
+        assert_eq!(background.join().unwrap().unwrap(), DIRTY_DECAY_MS);
+        assert_ne!(decay_ms(), DIRTY_DECAY_MS);
     }
 }

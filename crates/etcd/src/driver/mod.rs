@@ -8,30 +8,30 @@
 //! ```
 
 mod auth;
-mod brake;
+mod backpressure;
 pub mod core;
 mod corruption;
-pub mod courtesy;
+pub mod throttle;
 mod disk;
-pub mod door;
+pub mod handler;
 mod events;
 mod first_election;
 mod forward;
 mod heartbeats;
 pub mod hub;
-pub mod image;
+pub mod db_snapshot;
 mod incoming;
 pub(crate) mod join;
-mod lists;
-mod log;
+mod coalesce;
+mod wal_thread;
 mod memory;
-mod meter;
+mod stats;
 pub(crate) mod net;
 mod peers;
-pub mod post;
+pub mod reply_batcher;
 mod queue;
 pub mod readers;
-mod release;
+mod reclaim;
 pub mod security;
 mod slow;
 mod spans;
@@ -46,11 +46,11 @@ pub mod decoders {
     pub use super::auth::decoders::*;
     pub use super::join::decoders::*;
 }
-pub use start::{End, run};
+pub use start::{ExitReason, run};
 
 use parking_lot::Mutex;
 use server::member::Outcome;
-use server::{Fatal, Who};
+use server::{Fatal, Principal};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -63,58 +63,58 @@ pub type Inbox = queue::Sender<core::Message>;
 
 /// Delivers the result of a request to its caller.
 #[derive(Debug)]
-pub enum Ticket {
+pub enum Responder {
     Unary {
         out: oneshot::Sender<Outcome>,
-        home: post::Home,
+        worker: reply_batcher::WorkerId,
         /// When the request was received.
-        begun: Instant,
+        started: Instant,
     },
     /// A RangeStream. Receives its principal once the published state is new enough to read from.
-    Chunks { out: oneshot::Sender<Result<Who, api::Error>>, home: post::Home },
+    RangeStream { out: oneshot::Sender<Result<Principal, api::Error>>, worker: reply_batcher::WorkerId },
     /// A Snapshot stream. Receives the database snapshot and its storage version.
-    Image(oneshot::Sender<Result<(image::Outgoing, String), api::Error>>),
+    Snapshot(oneshot::Sender<Result<(db_snapshot::OutgoingSnapshot, String), api::Error>>),
     /// An internal or peer request. The callback runs on the thread that produces the result.
-    Then(Then),
+    Callback(Callback),
 }
 
 /// A function that receives the result of a request. It must not block.
-pub struct Then(Box<dyn FnOnce(Outcome) + Send>);
+pub struct Callback(Box<dyn FnOnce(Outcome) + Send>);
 
-impl std::fmt::Debug for Then {
+impl std::fmt::Debug for Callback {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Callback")
     }
 }
 
-impl Ticket {
+impl Responder {
     /// Creates the responder for a unary call that network thread `worker` has just received.
-    pub fn unary(out: oneshot::Sender<Outcome>, home: post::Home) -> Ticket {
-        Ticket::Unary { out, home, begun: Instant::now() }
+    pub fn unary(out: oneshot::Sender<Outcome>, worker: reply_batcher::WorkerId) -> Responder {
+        Responder::Unary { out, worker, started: Instant::now() }
     }
 
     /// Returns when a unary call was received, or `None` for other requests, which are not traced.
-    pub fn begun(&self) -> Option<Instant> {
+    pub fn started(&self) -> Option<Instant> {
         match self {
-            Ticket::Unary { begun, .. } => Some(*begun),
-            Ticket::Chunks { .. } | Ticket::Image(_) | Ticket::Then(_) => None,
+            Responder::Unary { started, .. } => Some(*started),
+            Responder::RangeStream { .. } | Responder::Snapshot(_) | Responder::Callback(_) => None,
         }
     }
 
     /// Returns whether the client has canceled its call, or the call's deadline has passed.
     pub fn is_abandoned(&self) -> bool {
         match self {
-            Ticket::Unary { out, .. } => out.is_closed(),
-            Ticket::Chunks { out, .. } => out.is_closed(),
-            Ticket::Image(out) => out.is_closed(),
-            Ticket::Then(_) => false,
+            Responder::Unary { out, .. } => out.is_closed(),
+            Responder::RangeStream { out, .. } => out.is_closed(),
+            Responder::Snapshot(out) => out.is_closed(),
+            Responder::Callback(_) => false,
         }
     }
 
     /// Runs `wait`, or returns `None` as soon as the client has abandoned its unary call. A request that waits outside of a
     /// bounded queue must use this, because a client can send and cancel any number of them.
     pub async fn unless_abandoned<T>(&mut self, wait: impl Future<Output = T>) -> Option<T> {
-        let Ticket::Unary { out, .. } = self else { return Some(wait.await) };
+        let Responder::Unary { out, .. } = self else { return Some(wait.await) };
         tokio::select! {
             result = wait => Some(result),
             () = out.closed() => None,
@@ -122,8 +122,8 @@ impl Ticket {
     }
 
     /// Creates a responder that passes the result to `callback`.
-    pub fn then(then: impl FnOnce(Outcome) + Send + 'static) -> Ticket {
-        Ticket::Then(Then(Box::new(then)))
+    pub fn callback(callback: impl FnOnce(Outcome) + Send + 'static) -> Responder {
+        Responder::Callback(Callback(Box::new(callback)))
     }
 }
 
@@ -147,21 +147,21 @@ pub struct Shared {
     /// Whether this member has been removed from the cluster.
     pub removed: AtomicBool,
     /// Whether the core thread is idle and `applied` can serve linearizable reads directly ([`server::Member::can_skip_read_index`]). Such reads then need not wake the core thread.
-    pub at_rest: AtomicBool,
+    pub can_read_locally: AtomicBool,
     /// Whether backend flushes are falling behind writes, in which case they are not throttled.
-    pub is_behind: AtomicBool,
+    pub flush_lagging: AtomicBool,
     /// Tracks request activity, so that background work knows when to yield the CPU.
-    pub calls: courtesy::Calls,
+    pub activity: throttle::Activity,
     /// The token provider and the password hashing pool.
     pub auth: auth::Auth,
     /// Signaled after publishing a state in which users, roles or the auth switch have changed.
     pub auth_changed: watch::Sender<()>,
     /// The database snapshots that are being sent.
-    pub images: image::Images,
+    pub db_snapshots: db_snapshot::DbSnapshots,
     /// The TLS certificates in use, for expiry and reload metrics.
     pub credentials: security::Credentials,
     /// The member's latest raft and backend status, for metrics.
-    pub standing: Mutex<meter::Standing>,
+    pub status: Mutex<stats::MemberStatus>,
     /// Feature gates: name, stage, and whether it is on.
     pub features: Vec<(String, &'static str, bool)>,
     /// The backend size quota in bytes.
@@ -190,16 +190,16 @@ impl Shared {
     ///
     /// Go etcd serves no requests before that, which means never if there is no leader. Here, a member without a leader stops waiting one request timeout after the process started.
     async fn catch_up(&self) -> bool {
-        let (begun, mut pace) = (Instant::now(), auth::PACE);
+        let (started, mut backoff) = (Instant::now(), auth::BACKOFF_MIN);
         while !self.caught_up.load(Ordering::Acquire) {
             if !*self.leader.borrow() && self.started.elapsed() >= self.timeout {
                 return true;
             }
-            if begun.elapsed() >= self.timeout {
+            if started.elapsed() >= self.timeout {
                 return false;
             }
-            tokio::time::sleep(pace).await;
-            pace = (pace * 2).min(auth::PACE_MAX);
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(auth::BACKOFF_MAX);
         }
         true
     }
@@ -250,7 +250,7 @@ fn spawn<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'stati
 }
 
 /// Announces readiness to systemd and with the log line that scripts wait for.
-fn ready() {
+fn notify_ready() {
     tracing::info!("ready to serve client requests");
     if let Err(e) = crate::systemd::ready() {
         tracing::warn!(error = %e, "failed to notify systemd for readiness");

@@ -1,12 +1,12 @@
 //! The member's listening sockets, network threads and shutdown signal handling.
 
-use super::door::Door;
-use super::post::{self, Deliveries, Home};
+use super::handler::Handler;
+use super::reply_batcher::{self, Deliveries, WorkerId};
 use super::security::Credentials;
 use crate::config::{Config, Url};
 use crate::listen::{self, BACKLOG};
 use crate::signals;
-use rpc::{Limits, Listener, Offer, Security, Spans, Web, peer};
+use rpc::{Limits, Listener, Protocols, Security, CallTracer, HttpConfig, peer};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use server::Fatal;
 use std::io;
@@ -30,12 +30,12 @@ const NETWORK_THREADS_MAX: usize = 4;
 const SNAPSHOT_RATE: u64 = 100 << 20;
 
 /// How long shutdown waits for blocking tasks that cannot be canceled, such as a hung DNS lookup.
-const LOOKUPS_MAX: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Listening sockets and the runtime they are registered with.
 pub struct Listeners {
     runtime: Runtime,
-    listeners: Vec<(String, Offer, Security, Listener)>,
+    listeners: Vec<(String, Protocols, Security, Listener)>,
     sockets: Vec<PathBuf>,
 }
 
@@ -66,8 +66,8 @@ pub fn connections_allowed() -> Result<usize, Fatal> {
 pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners, Fatal> {
     let runtime = single_threaded().map_err(|e| Fatal::new(format!("cannot start the network: {e}")))?;
     let _entered = runtime.enter();
-    let twice = |url: &&Url| config.listen_client_urls.iter().any(|other| share(url, other));
-    if let Some(url) = config.listen_client_http_urls.iter().find(twice) {
+    let is_duplicate = |url: &&Url| config.listen_client_urls.iter().any(|other| same_address(url, other));
+    if let Some(url) = config.listen_client_http_urls.iter().find(is_duplicate) {
         return Err(Fatal::new(format!(
             "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {url}"
         )));
@@ -75,9 +75,9 @@ pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners,
     let mut listeners = Vec::new();
     let mut sockets = Vec::new();
     let addresses = client_addresses(config);
-    for (urls, url, offer) in addresses.iter().flat_map(|(urls, offer)| distinct(urls).map(|url| (*urls, url, *offer)))
+    for (urls, url, services) in addresses.iter().flat_map(|(urls, services)| distinct(urls).map(|url| (*urls, url, *services)))
     {
-        let security = security(config, urls, (url, offer), credentials)?;
+        let security = security(config, urls, (url, services), credentials)?;
         let (address, listener) = match url.socket_path() {
             Some(path) => {
                 let listener = bind_unix(&path).map_err(|e| bind_failed("unix", &path, &e))?;
@@ -86,33 +86,33 @@ pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners,
             }
             None => bind_tcp(url, config).map_err(|e| bind_failed("tcp", url.authority(), &e))?,
         };
-        listeners.push((address, offer, security, listener));
+        listeners.push((address, services, security, listener));
     }
     drop(_entered);
     Ok(Listeners { runtime, listeners, sockets })
 }
 
 /// Returns whether two URLs have the same listen address.
-fn share(a: &Url, b: &Url) -> bool {
+fn same_address(a: &Url, b: &Url) -> bool {
     a.socket_path() == b.socket_path() && a.authority() == b.authority()
 }
 
 /// Returns the first URL for each distinct listen address.
 fn distinct(urls: &[Url]) -> impl Iterator<Item = &Url> {
-    urls.iter().enumerate().filter(|(n, url)| !urls[..*n].iter().any(|other| share(url, other))).map(|(_, url)| url)
+    urls.iter().enumerate().filter(|(n, url)| !urls[..*n].iter().any(|other| same_address(url, other))).map(|(_, url)| url)
 }
 
 /// Returns whether a listen address serves plaintext, TLS or both, based on all `urls` that share it.
 fn security(
     config: &Config,
     urls: &[Url],
-    (url, offer): (&Url, Offer),
+    (url, services): (&Url, Protocols),
     credentials: &Credentials,
 ) -> Result<Security, Fatal> {
-    let here = || urls.iter().filter(|other| share(url, other));
-    let plain = here().find(|url| !url.is_tls());
+    let at_address = || urls.iter().filter(|other| same_address(url, other));
+    let plain = at_address().find(|url| !url.is_tls());
     // A plaintext metrics listener next to TLS client listeners is normal, so it gets no warning.
-    let plain_clients = plain.filter(|_| offer != Offer::Metrics);
+    let plain_clients = plain.filter(|_| services != Protocols::Metrics);
     if let Some(url) = plain_clients.filter(|_| !config.cert_file.is_empty() || !config.key_file.is_empty()) {
         warn!("client-url" = %url, "scheme is http or unix while key and cert files are present; ignoring key and cert files");
     }
@@ -120,21 +120,21 @@ fn security(
         let text = "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for this URL";
         warn!("client-url" = %url, "{text}");
     }
-    let Some(encrypted) = here().find(|url| url.is_tls()) else { return Ok(Security::Plain) };
-    let guard = match offer {
-        Offer::Metrics => credentials.metrics_guard(config)?,
-        Offer::All | Offer::Grpc | Offer::Http => credentials.guard(config, encrypted)?,
+    let Some(encrypted) = at_address().find(|url| url.is_tls()) else { return Ok(Security::Plain) };
+    let guard = match services {
+        Protocols::Metrics => credentials.metrics_acceptor(config)?,
+        Protocols::All | Protocols::Grpc | Protocols::Http => credentials.client_acceptor(config, encrypted)?,
     };
     Ok(if plain.is_some() { Security::Either(guard) } else { Security::Tls(guard) })
 }
 
 /// Returns each group of client and metrics URLs with the services that it offers.
-fn client_addresses(config: &Config) -> [(&[Url], Offer); 3] {
-    let apart = !config.listen_client_http_urls.is_empty();
+fn client_addresses(config: &Config) -> [(&[Url], Protocols); 3] {
+    let separate_http = !config.listen_client_http_urls.is_empty();
     [
-        (&config.listen_client_urls, if apart { Offer::Grpc } else { Offer::All }),
-        (&config.listen_client_http_urls, Offer::Http),
-        (&config.listen_metrics_urls, Offer::Metrics),
+        (&config.listen_client_urls, if separate_http { Protocols::Grpc } else { Protocols::All }),
+        (&config.listen_client_http_urls, Protocols::Http),
+        (&config.listen_metrics_urls, Protocols::Metrics),
     ]
 }
 
@@ -210,15 +210,15 @@ pub fn serve_peers(
     config: &Config,
     credentials: &Credentials,
     listeners: Vec<PeerListener<'_>>,
-    local: Arc<dyn peer::Local>,
+    local: Arc<dyn peer::LocalMember>,
 ) -> Result<peer::Transport, Fatal> {
     let failed = |e: io::Error| Fatal::new(format!("cannot serve peers: {e}"));
     let transport = peer::Transport::start(peer_settings(config, credentials), local).map_err(failed)?;
     for PeerListener { url, socket } in listeners {
         let acceptor: Arc<dyn peer::Acceptor> = match url.is_tls() {
-            true => Arc::new(credentials.gate(config, url)?),
+            true => Arc::new(credentials.peer_acceptor(config, url)?),
             false => {
-                warn_of_plain_peers(config, url);
+                warn_ignored_peer_tls(config, url);
                 Arc::new(peer::Plain)
             }
         };
@@ -232,7 +232,7 @@ pub fn serve_peers(
 }
 
 /// Warns that peer TLS settings are ignored for a plaintext URL, because the operator probably expects TLS.
-fn warn_of_plain_peers(config: &Config, url: &Url) {
+fn warn_ignored_peer_tls(config: &Config, url: &Url) {
     if !config.peer_cert_file.is_empty() || !config.peer_key_file.is_empty() {
         warn!("peer-url" = %url, "scheme is HTTP while key and cert files are present; ignoring key and cert files");
     }
@@ -252,13 +252,13 @@ fn peer_settings(config: &Config, credentials: &Credentials) -> peer::Config {
 }
 
 fn bind_failed(network: &str, address: &str, e: &io::Error) -> Fatal {
-    let why = match e.kind() {
+    let reason = match e.kind() {
         io::ErrorKind::AddrInUse => "address already in use (another etcd may be running; choose another port)".into(),
         io::ErrorKind::AddrNotAvailable => "cannot assign requested address (no local interface has this address)".into(),
         io::ErrorKind::PermissionDenied => "permission denied".into(),
         _ => e.to_string(),
     };
-    Fatal::new(format!("listen {network} {address}: bind: {why}"))
+    Fatal::new(format!("listen {network} {address}: bind: {reason}"))
 }
 
 fn bind_tcp(url: &Url, config: &Config) -> io::Result<(String, Listener)> {
@@ -304,10 +304,10 @@ pub fn threads() -> usize {
 }
 
 /// Logs whether an address serves clients with or without TLS, using Go etcd's messages.
-fn tell_of(address: &str, offer: Offer, security: &Security) {
-    let traffic = match offer {
-        Offer::All => "grpc+http",
-        Offer::Grpc => "grpc",
+fn log_client_listener(address: &str, services: Protocols, security: &Security) {
+    let traffic = match services {
+        Protocols::All => "grpc+http",
+        Protocols::Grpc => "grpc",
         _ => "http",
     };
     if let Security::Plain | Security::Either(_) = security {
@@ -325,13 +325,13 @@ const DEBUG: &str = "debug";
 const GODEBUG: &str = "GODEBUG";
 
 /// Returns whether the pprof endpoints are enabled, and starts heap sampling if so.
-fn profiles(config: &Config) -> bool {
+fn init_profiling(config: &Config) -> bool {
     if config.enable_pprof {
         info!(path = "/debug/pprof", "pprof is enabled");
     }
     let served = config.enable_pprof || config.log_level == DEBUG;
-    if served && let Err(why) = profile::heap::start() {
-        warn!(error = why, "failed to enable heap profiling");
+    if served && let Err(reason) = profile::heap::start() {
+        warn!(error = reason, "failed to enable heap profiling");
     }
     served
 }
@@ -344,8 +344,8 @@ pub fn serve(
     config: &Config,
     listeners: Listeners,
     connections: usize,
-    door: impl Fn(Home) -> Door,
-    (post, spans): (Vec<Deliveries>, Option<Arc<dyn Spans>>),
+    handler: impl Fn(WorkerId) -> Handler,
+    (reply_receivers, spans): (Vec<Deliveries>, Option<Arc<dyn CallTracer>>),
 ) -> Result<i32, Fatal> {
     let failed = |e: io::Error| Fatal::new(format!("cannot serve clients: {e}"));
     let limits = Limits {
@@ -357,30 +357,30 @@ pub fn serve(
         slow_call: config.warning_unary_request_duration,
         election_timeout: Duration::from_millis(config.election_timeout),
     };
-    let web = Arc::new(Web {
+    let web = Arc::new(HttpConfig {
         gateway: config.enable_grpc_gateway,
         cors: config.cors.clone(),
         host_whitelist: config.host_whitelist.clone(),
-        extensive: config.metrics == "extensive",
-        profiles: profiles(config),
+        extensive_metrics: config.metrics == "extensive",
+        profiles: init_profiling(config),
         traces: config.log_level == DEBUG,
-        fields: std::env::var(GODEBUG).is_ok_and(|asked| asked.contains("http2debug=2")),
-        spans,
+        log_headers: std::env::var(GODEBUG).is_ok_and(|value| value.contains("http2debug=2")),
+        tracer: spans,
     });
     let (stop, stopped) = watch::channel(false);
-    let mut dealt = Vec::new();
+    let mut conn_senders = Vec::new();
     let mut threads = Vec::new();
-    for (home, deliveries) in (0..).map(Home).zip(post) {
-        let (deal, taken) = mpsc::unbounded_channel();
-        dealt.push(deal);
-        let door = Arc::new(door(home));
+    for (worker, deliveries) in (0..).map(WorkerId).zip(reply_receivers) {
+        let (conn_sender, conn_receiver) = mpsc::unbounded_channel();
+        conn_senders.push(conn_sender);
+        let handler = Arc::new(handler(worker));
         let (stopped, web, runtime) = (stopped.clone(), web.clone(), single_threaded().map_err(failed)?);
-        let thread = super::thread(format!("network-{}", home.0));
+        let thread = super::thread(format!("network-{}", worker.0));
         let work = move || {
-            runtime.spawn(post::deliver(deliveries, door.shared.clone(), door.readers.clone()));
-            runtime.spawn(door.clone().wake_core());
-            runtime.block_on(rpc::serve(taken, door, limits, web, stopped));
-            runtime.shutdown_timeout(LOOKUPS_MAX);
+            runtime.spawn(reply_batcher::deliver(deliveries, handler.shared.clone(), handler.readers.clone()));
+            runtime.spawn(handler.clone().wake_core());
+            runtime.block_on(rpc::serve(conn_receiver, handler, limits, web, stopped));
+            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         };
         threads.push(thread.spawn(work).map_err(failed)?);
     }
@@ -389,19 +389,19 @@ pub fn serve(
         // Install the signal handlers before announcing that clients are served.
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
-        signals::attend();
-        let dealt: Arc<[_]> = dealt.into();
+        signals::enable_graceful_shutdown();
+        let conn_senders: Arc<[_]> = conn_senders.into();
         // All listeners share one file descriptor budget.
-        let places = rpc::Places::shared(connections, listeners.len());
-        for ((address, offer, security, listener), places) in listeners.into_iter().zip(places) {
-            if offer == Offer::Metrics {
+        let slots = rpc::ConnectionLimit::shared(connections, listeners.len());
+        for ((address, services, security, listener), slots) in listeners.into_iter().zip(slots) {
+            if services == Protocols::Metrics {
                 info!(address, "serving metrics");
             } else {
-                tell_of(&address, offer, &security);
+                log_client_listener(&address, services, &security);
             }
-            let (dealt, stopped) = (dealt.clone(), stopped.clone());
+            let (conn_senders, stopped) = (conn_senders.clone(), stopped.clone());
             tokio::spawn(async move {
-                if let Err(e) = rpc::accept(listener, (offer, security), places, &dealt, stopped).await {
+                if let Err(e) = rpc::accept(listener, (services, security), slots, &conn_senders, stopped).await {
                     warn!(error = %e, "stopped accepting client connections");
                 }
             });
@@ -415,7 +415,7 @@ pub fn serve(
         io::Result::Ok(number.as_raw_value())
     });
     stop.send_replace(true);
-    runtime.shutdown_timeout(LOOKUPS_MAX);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     sockets.iter().for_each(|path| remove_socket(path));
     for thread in threads {
         thread.join().map_err(|_| Fatal::new("a network thread panicked"))?;
@@ -428,7 +428,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_connections_have_the_timeouts_of_the_flags() {
+    fn peer_timeouts_follow_flags() {
         let (read, write) = (Duration::from_secs(7), Duration::from_secs(9));
         let config = Config { raft_read_timeout: read, raft_write_timeout: write, ..Config::default() };
         let credentials = Credentials::open(&config).unwrap();

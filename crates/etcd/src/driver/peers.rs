@@ -1,18 +1,18 @@
 //! Connects the peer transport to the core thread, and serves the requests that peers send to this member.
 
-use super::core::Message as ToCore;
-use super::heartbeats::Heartbeats;
-use super::incoming::Incoming;
+use super::core::Message as CoreMessage;
+use super::heartbeats::HeartbeatMonitor;
+use super::incoming::IncomingSnapshot;
 use super::readers::{Job, Readers};
-use super::{Inbox, Shared, Ticket};
+use super::{Inbox, Shared, Responder};
 use crate::config::Url;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use rpc::Caller;
-use rpc::peer::{Awaited, HashKv, Identity, ImageSink, LeaseInfo, LeaseRefusal, Local, MemberInfo, Transport};
-use server::member::{Outcome, image_name};
-use server::{Request, Response, Who};
+use rpc::peer::{ReplyReceiver, HashKv, Identity, DbSnapshotSink, LeaseInfo, ForwardedLeaseError, LocalMember, MemberInfo, Transport};
+use server::member::{Outcome, db_snapshot_name};
+use server::{Request, Response, Principal};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
@@ -33,7 +33,7 @@ pub enum Input {
     /// A raft message whose sender waits until the core has processed it.
     Process {
         message: Message,
-        taken: oneshot::Sender<Result<(), String>>,
+        ack: oneshot::Sender<Result<(), String>>,
     },
     Unreachable(u64),
     Snapshot {
@@ -46,12 +46,12 @@ pub enum Input {
 
 /// The transport's interface to the member. It has its own queue to the core thread, so that client load cannot delay heartbeats.
 #[derive(Clone)]
-pub struct Door {
+pub struct PeerHandler {
     inputs: Sender<Input>,
     /// Number of queued raft messages. Transport reports are rare and do not count against the limit.
     waiting: Arc<AtomicUsize>,
     /// Whether the core thread has been notified since it last drained the peer queue.
-    told: Arc<AtomicBool>,
+    notified: Arc<AtomicBool>,
     inbox: Inbox,
     shared: Arc<Shared>,
     readers: Readers,
@@ -65,13 +65,13 @@ pub struct Door {
 pub struct Peers {
     inputs: Receiver<Input>,
     waiting: Arc<AtomicUsize>,
-    told: Arc<AtomicBool>,
+    notified: Arc<AtomicBool>,
     transport: Option<Transport>,
     shared: Arc<Shared>,
-    own: u64,
+    local_id: u64,
     /// The peers registered with the transport, and their URLs.
     known: BTreeMap<u64, Vec<String>>,
-    heartbeats: Heartbeats,
+    heartbeats: HeartbeatMonitor,
 }
 
 /// Creates both ends of the peer queue. The transport is added later with `Peers::attach`.
@@ -81,16 +81,16 @@ pub fn channel(
     readers: Readers,
     identity: Identity,
     snap_dir: PathBuf,
-    heartbeats: Heartbeats,
+    heartbeats: HeartbeatMonitor,
     remotes: &[MemberInfo],
-) -> (Door, Peers) {
+) -> (PeerHandler, Peers) {
     let (sender, inputs) = unbounded();
-    let (waiting, told) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
-    let own = identity.member;
-    let door = Door {
+    let (waiting, notified) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
+    let local_id = identity.member;
+    let handler = PeerHandler {
         inputs: sender,
         waiting: waiting.clone(),
-        told: told.clone(),
+        notified: notified.clone(),
         inbox,
         shared: shared.clone(),
         readers,
@@ -98,24 +98,24 @@ pub fn channel(
         snap_dir,
         remotes: remotes.into(),
     };
-    (door, Peers { inputs, waiting, told, transport: None, shared, own, known: BTreeMap::new(), heartbeats })
+    (handler, Peers { inputs, waiting, notified, transport: None, shared, local_id, known: BTreeMap::new(), heartbeats })
 }
 
 impl Peers {
     /// Attaches the transport and connects it to the current members.
     pub fn attach(&mut self, transport: Transport, applied: &Applied) {
         self.transport = Some(transport);
-        self.follow(applied);
+        self.sync_members(applied);
     }
 
     /// Returns whether peer input is queued.
-    pub fn are_waiting(&self) -> bool {
+    pub fn has_input(&self) -> bool {
         !self.inputs.is_empty()
     }
 
     /// Drains the queued peer input without blocking.
-    pub fn take(&self) -> impl Iterator<Item = Input> {
-        self.told.store(false, Ordering::SeqCst);
+    pub fn drain(&self) -> impl Iterator<Item = Input> {
+        self.notified.store(false, Ordering::SeqCst);
         self.inputs.try_iter().inspect(|input| {
             if let Input::Message(_) | Input::Process { .. } = input {
                 self.waiting.fetch_sub(1, Ordering::Relaxed);
@@ -125,7 +125,7 @@ impl Peers {
 
     /// Sends raft messages to peers.
     pub fn send(&mut self, messages: Vec<Message>) {
-        self.heartbeats.watch(&messages, Instant::now());
+        self.heartbeats.observe(&messages, Instant::now());
         if let Some(transport) = self.transport.as_ref().filter(|_| !messages.is_empty()) {
             transport.send(messages);
         }
@@ -134,19 +134,19 @@ impl Peers {
     /// Sends a `MsgSnap` with a database snapshot of `applied`, which must be the state that was flushed for it.
     pub fn send_snapshot(&self, message: Message, applied: &Applied) {
         if let Some(transport) = &self.transport {
-            transport.send_snapshot(message, Arc::new(self.shared.images.open(|| applied.image())));
+            transport.send_snapshot(message, Arc::new(self.shared.db_snapshots.open(|| applied.db_snapshot())));
         }
     }
 
     /// Adds, updates and removes transport peers to match the membership in `applied`.
-    pub fn follow(&mut self, applied: &Applied) {
+    pub fn sync_members(&mut self, applied: &Applied) {
         let Some(transport) = &self.transport else { return };
-        let members = applied.members().into_iter().filter(|m| m.id != self.own);
-        let now: BTreeMap<u64, Vec<String>> = members.map(|m| (m.id, m.peer_ur_ls)).collect();
-        for id in self.known.keys().filter(|id| !now.contains_key(id)) {
+        let members = applied.members().into_iter().filter(|m| m.id != self.local_id);
+        let current: BTreeMap<u64, Vec<String>> = members.map(|m| (m.id, m.peer_ur_ls)).collect();
+        for id in self.known.keys().filter(|id| !current.contains_key(id)) {
             transport.remove_peer(*id);
         }
-        for (id, urls) in &now {
+        for (id, urls) in &current {
             let outcome = match self.known.get(id) {
                 None => transport.add_peer(*id, urls),
                 // Add the peer first, because it was never added if its previous URLs were invalid.
@@ -163,7 +163,7 @@ impl Peers {
                 );
             }
         }
-        self.known = now;
+        self.known = current;
     }
 
     /// Returns the time at which each connected peer became active, on the driver's clock.
@@ -185,67 +185,67 @@ impl Peers {
     }
 }
 
-impl Door {
-    fn tell(&self, input: Input) -> bool {
+impl PeerHandler {
+    fn send_to_core(&self, input: Input) -> bool {
         let sent = self.inputs.send(input).is_ok();
         // No wakeup is needed if the inbox is full: the core is about to run, and it drains the peer queue first.
-        if !self.told.swap(true, Ordering::SeqCst) {
-            drop(self.inbox.try_send(ToCore::Peers));
+        if !self.notified.swap(true, Ordering::SeqCst) {
+            drop(self.inbox.try_send(CoreMessage::Peers));
         }
         sent
     }
 
-    fn has_room(&self) -> bool {
-        let room = self.waiting.fetch_add(1, Ordering::Relaxed) < MESSAGES_MAX;
-        if !room {
+    fn try_reserve(&self) -> bool {
+        let reserved = self.waiting.fetch_add(1, Ordering::Relaxed) < MESSAGES_MAX;
+        if !reserved {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
         }
-        room
+        reserved
     }
 
     /// Returns whether `message` is a `MsgSnap` whose database file was not received. Installing it would be fatal.
-    fn lacks_image(&self, message: &Message) -> bool {
+    fn is_missing_db_snapshot(&self, message: &Message) -> bool {
         let index = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.metadata.index);
-        let lacks = message.kind == MessageType::MsgSnap && !self.snap_dir.join(image_name(index)).exists();
-        if lacks {
+        let missing = message.kind == MessageType::MsgSnap && !self.snap_dir.join(db_snapshot_name(index)).exists();
+        if missing {
             tracing::warn!("from" = format!("{:x}", message.from), index, "dropped snapshot message because its database file is missing");
         }
-        lacks
+        missing
     }
 
     /// Sends a request to the core thread as root. `convert` maps the result to the peer's response.
-    fn ask<T: Send + 'static>(
+    fn call<T: Send + 'static>(
         &self,
         request: Request,
-        answer: impl FnOnce(Outcome) -> T + Send + 'static,
-    ) -> Awaited<T> {
-        self.ask_as(Who::Member, request, answer)
+        convert: impl FnOnce(Outcome) -> T + Send + 'static,
+    ) -> ReplyReceiver<T> {
+        self.call_as(Principal::Member, request, convert)
     }
 
-    fn ask_as<T: Send + 'static>(
+    fn call_as<T: Send + 'static>(
         &self,
-        who: Who,
+        principal: Principal,
         request: Request,
-        answer: impl FnOnce(Outcome) -> T + Send + 'static,
-    ) -> Awaited<T> {
-        let (out, awaited) = oneshot::channel();
+        convert: impl FnOnce(Outcome) -> T + Send + 'static,
+    ) -> ReplyReceiver<T> {
+        let (out, receiver) = oneshot::channel();
         // Ignore the send error if the peer has disconnected.
-        let ticket = Ticket::then(move |outcome| drop(out.send(answer(outcome))));
-        match self.inbox.try_send(ToCore::Call { ticket, who, request }) {
+        let responder = Responder::callback(move |outcome| drop(out.send(convert(outcome))));
+        match self.inbox.try_send(CoreMessage::Call { responder, principal, request }) {
             Ok(()) => {}
             Err(TrySendError::Full(call) | TrySendError::Disconnected(call)) => {
-                super::door::refuse(call, api::Error::RequestTooManyRequests);
+                super::handler::reject(call, api::Error::RequestTooManyRequests);
             }
         }
-        awaited
+        receiver
     }
 }
 
-fn lease_refusal(e: &api::Error) -> LeaseRefusal {
+fn lease_error(e: &api::Error) -> ForwardedLeaseError {
     match e {
-        api::Error::LeaseNotFound => LeaseRefusal::NotFound,
-        api::Error::NoLeader | api::Error::NotLeader => LeaseRefusal::NotPrimary,
-        other => LeaseRefusal::Other(other.to_string()),
+        api::Error::LeaseNotFound => ForwardedLeaseError::NotFound,
+        api::Error::NoLeader | api::Error::NotLeader => ForwardedLeaseError::NotPrimary,
+        other => ForwardedLeaseError::Other(other.to_string()),
     }
 }
 
@@ -264,41 +264,41 @@ fn unexpected(response: &Response) -> api::Error {
     api::Error::Other(format!("internal error: unexpected response: {response:?}").into())
 }
 
-impl Local for Door {
+impl LocalMember for PeerHandler {
     fn identity(&self) -> Identity {
         self.identity.clone()
     }
 
     fn receive(&self, message: Message) -> bool {
-        !self.lacks_image(&message) && self.has_room() && self.tell(Input::Message(message))
+        !self.is_missing_db_snapshot(&message) && self.try_reserve() && self.send_to_core(Input::Message(message))
     }
 
-    fn process(&self, message: Message) -> Awaited<Result<(), String>> {
-        let (taken, awaited) = oneshot::channel();
-        if self.lacks_image(&message) {
-            drop(taken.send(Err("snapshot messages must be sent to /raft/snapshot together with their database".into())));
-        } else if self.has_room() {
-            self.tell(Input::Process { message, taken });
+    fn process(&self, message: Message) -> ReplyReceiver<Result<(), String>> {
+        let (ack, receiver) = oneshot::channel();
+        if self.is_missing_db_snapshot(&message) {
+            drop(ack.send(Err("snapshot messages must be sent to /raft/snapshot together with their database".into())));
+        } else if self.try_reserve() {
+            self.send_to_core(Input::Process { message, ack });
         } else {
-            drop(taken.send(Err("raft message queue is full".into())));
+            drop(ack.send(Err("raft message queue is full".into())));
         }
-        awaited
+        receiver
     }
 
     fn report_unreachable(&self, id: u64) {
-        self.tell(Input::Unreachable(id));
+        self.send_to_core(Input::Unreachable(id));
     }
 
     fn report_snapshot(&self, id: u64, arrived: bool) {
-        self.tell(Input::Snapshot { to: id, arrived });
+        self.send_to_core(Input::Snapshot { to: id, arrived });
     }
 
-    fn removed(&self, id: u64) -> bool {
+    fn is_removed(&self, id: u64) -> bool {
         self.shared.applied.load().is_removed(id)
     }
 
-    fn was_removed(&self) {
-        self.tell(Input::Removed);
+    fn on_removed(&self) {
+        self.send_to_core(Input::Removed);
     }
 
     /// Returns the member list. Right after joining, falls back to the list fetched at startup, because a joining Go etcd member would treat an empty list as final.
@@ -308,23 +308,23 @@ impl Local for Door {
     }
 
     fn versions(&self) -> (String, String) {
-        super::door::versions(&self.shared)
+        super::handler::versions(&self.shared)
     }
 
     /// Handles a promotion that another member forwarded, authorizing it with the original client's token.
-    fn promote(&self, id: u64, token: Option<String>) -> Awaited<Result<Vec<MemberInfo>, api::Error>> {
+    fn promote(&self, id: u64, token: Option<String>) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
         let caller = Caller { token: token.as_deref().map(|token| rpc::bare_token(token).into()), ..Caller::default() };
-        let who = self.shared.auth.judge_now(&caller, &self.shared.applied.load());
-        self.ask_as(who, Request::MemberPromote(pb::MemberPromoteRequest { id }), |outcome| match outcome? {
+        let principal = self.shared.auth.authenticate_now(&caller, &self.shared.applied.load());
+        self.call_as(principal, Request::MemberPromote(pb::MemberPromoteRequest { id }), |outcome| match outcome? {
             Response::MemberPromote(r) => Ok(infos(r.members)),
             other => Err(unexpected(&other)),
         })
     }
 
-    fn hash_kv(&self, revision: i64) -> Awaited<Result<HashKv, api::Error>> {
-        let (out, awaited) = oneshot::channel();
-        let ticket = Ticket::then(move |outcome: Outcome| {
-            let answer = outcome.and_then(|response| match response {
+    fn hash_kv(&self, revision: i64) -> ReplyReceiver<Result<HashKv, api::Error>> {
+        let (out, receiver) = oneshot::channel();
+        let responder = Responder::callback(move |outcome: Outcome| {
+            let result = outcome.and_then(|response| match response {
                 Response::HashKv(r) => Ok(HashKv {
                     revision: r.header.map_or(0, |header| header.revision),
                     hash: r.hash,
@@ -333,50 +333,50 @@ impl Local for Door {
                 }),
                 other => Err(unexpected(&other)),
             });
-            drop(out.send(answer));
+            drop(out.send(result));
         });
         let request = Request::HashKv(pb::HashKvRequest { revision });
-        self.readers.run(Job::Read { ticket, who: Who::Member, request });
-        awaited
+        self.readers.run(Job::Read { responder, principal: Principal::Member, request });
+        receiver
     }
 
-    fn renew_lease(&self, id: i64) -> Awaited<Result<i64, LeaseRefusal>> {
+    fn renew_lease(&self, id: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
         failpoint::point!("beforeServeHTTPLeaseRenew");
-        self.ask(Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }), |outcome| match outcome {
+        self.call(Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }), |outcome| match outcome {
             Ok(Response::LeaseKeepAlive(r)) if r.ttl > 0 => Ok(r.ttl),
-            Ok(Response::LeaseKeepAlive(_)) => Err(LeaseRefusal::NotFound),
-            Ok(other) => Err(lease_refusal(&unexpected(&other))),
-            Err(e) => Err(lease_refusal(&e)),
+            Ok(Response::LeaseKeepAlive(_)) => Err(ForwardedLeaseError::NotFound),
+            Ok(other) => Err(lease_error(&unexpected(&other))),
+            Err(e) => Err(lease_error(&e)),
         })
     }
 
-    fn lease_time_to_live(&self, id: i64, keys: bool) -> Awaited<Result<LeaseInfo, LeaseRefusal>> {
+    fn lease_time_to_live(&self, id: i64, keys: bool) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
         failpoint::point!("beforeLookupWhenForwardLeaseTimeToLive");
-        self.ask(Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys }), |outcome| match outcome {
+        self.call(Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys }), |outcome| match outcome {
             Ok(Response::LeaseTimeToLive(r)) if r.ttl >= 0 => {
                 Ok(LeaseInfo { ttl: r.ttl, granted_ttl: r.granted_ttl, keys: r.keys })
             }
-            Ok(Response::LeaseTimeToLive(_)) => Err(LeaseRefusal::NotFound),
-            Ok(other) => Err(lease_refusal(&unexpected(&other))),
-            Err(e) => Err(lease_refusal(&e)),
+            Ok(Response::LeaseTimeToLive(_)) => Err(ForwardedLeaseError::NotFound),
+            Ok(other) => Err(lease_error(&unexpected(&other))),
+            Err(e) => Err(lease_error(&e)),
         })
     }
 
-    fn downgrade_enabled(&self) -> Awaited<Result<bool, String>> {
+    fn downgrade_enabled(&self) -> ReplyReceiver<Result<bool, String>> {
         let shared = self.shared.clone();
-        self.ask(Request::MemberList(pb::MemberListRequest { linearizable: true }), move |outcome| match outcome {
+        self.call(Request::MemberList(pb::MemberListRequest { linearizable: true }), move |outcome| match outcome {
             Ok(_) => Ok(shared.applied.load().downgrade().enabled),
             Err(e) => Err(e.to_string()),
         })
     }
 
-    fn receive_image(&self, message: &Message) -> io::Result<Box<dyn ImageSink>> {
+    fn receive_db_snapshot(&self, message: &Message) -> io::Result<Box<dyn DbSnapshotSink>> {
         let snapshot = message.snapshot.as_ref().ok_or_else(|| io::Error::other("no snapshot in the message"))?;
-        Ok(Box::new(Incoming::create(&self.snap_dir, snapshot.metadata.index)?))
+        Ok(Box::new(IncomingSnapshot::create(&self.snap_dir, snapshot.metadata.index)?))
     }
 }
 
 /// Converts URLs to strings.
-pub fn texts(urls: &[Url]) -> Vec<String> {
+pub fn url_strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }

@@ -2,7 +2,7 @@
 //!
 //! [`Sender::try_send`] is for new requests and fails when the queue is full. [`Sender::send`] is for completions of admitted work and ignores the limit, because blocking a completion would stall everything that waits for it (docs/ARCHITECTURE.md, queues).
 //!
-//! A receiver sleeps as soon as the queue is empty. General-purpose channels spin and yield first, which cost 8% of a single put's CPU time, and they notify while holding a lock that the woken thread needs (docs/decisions/0011-sleeping-queue.md).
+//! A receiver sleeps as soon as the queue is empty. General-purpose channels spin and yield first, which cost 8% of a single put's CPU time, and they notify while holding a lock that the woken thread needs (docs/decisions/0011-blocking-queue.md).
 
 use std::collections::VecDeque;
 use std::sync::mpsc::{RecvError, RecvTimeoutError, SendError, TrySendError};
@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Capacity, in messages, that an empty queue keeps allocated.
-const ROOM_KEPT: usize = 1024;
+const RETAINED_CAPACITY: usize = 1024;
 const UNPOISONED: &str = "the queue lock is never poisoned";
 
 /// The sending half of a queue.
@@ -24,13 +24,13 @@ pub struct Receiver<T>(Arc<Queue<T>>);
 #[derive(Debug)]
 struct Queue<T> {
     state: Mutex<State<T>>,
-    filled: Condvar,
+    not_empty: Condvar,
     limit: usize,
 }
 
 #[derive(Debug)]
 struct State<T> {
-    waiting: VecDeque<T>,
+    messages: VecDeque<T>,
     senders: usize,
     receivers: usize,
     /// Number of receivers blocked on `not_empty`.
@@ -41,8 +41,8 @@ struct State<T> {
 
 /// Creates a queue whose `try_send` fails while `limit` messages are queued, including those added with `send`.
 pub fn queue<T>(limit: usize) -> (Sender<T>, Receiver<T>) {
-    let state = State { waiting: VecDeque::new(), senders: 1, receivers: 1, asleep: 0, woken: 0 };
-    let queue = Arc::new(Queue { state: Mutex::new(state), filled: Condvar::new(), limit });
+    let state = State { messages: VecDeque::new(), senders: 1, receivers: 1, asleep: 0, woken: 0 };
+    let queue = Arc::new(Queue { state: Mutex::new(state), not_empty: Condvar::new(), limit });
     (Sender(queue.clone()), Receiver(queue))
 }
 
@@ -56,39 +56,39 @@ impl<T> Queue<T> {
         if state.receivers == 0 {
             return Err(TrySendError::Disconnected(message));
         }
-        if state.waiting.len() >= limit {
+        if state.messages.len() >= limit {
             return Err(TrySendError::Full(message));
         }
-        state.waiting.push_back(message);
+        state.messages.push_back(message);
         Ok(state)
     }
 
     fn wake(&self, mut state: MutexGuard<'_, State<T>>) {
-        if state.woken < state.asleep.min(state.waiting.len()) {
+        if state.woken < state.asleep.min(state.messages.len()) {
             state.woken += 1;
             drop(state);
-            self.filled.notify_one();
+            self.not_empty.notify_one();
         }
     }
 
     fn pop(&self, deadline: Option<Instant>) -> Result<T, RecvTimeoutError> {
         let mut state = self.state();
         loop {
-            if let Some(message) = state.waiting.pop_front() {
+            if let Some(message) = state.messages.pop_front() {
                 return Ok(message);
             }
             if state.senders == 0 {
                 return Err(RecvTimeoutError::Disconnected);
             }
-            let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            if left == Some(Duration::ZERO) {
+            let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            if remaining == Some(Duration::ZERO) {
                 return Err(RecvTimeoutError::Timeout);
             }
-            state.waiting.shrink_to(ROOM_KEPT);
+            state.messages.shrink_to(RETAINED_CAPACITY);
             state.asleep += 1;
-            state = match left {
-                Some(left) => self.filled.wait_timeout(state, left).expect(UNPOISONED).0,
-                None => self.filled.wait(state).expect(UNPOISONED),
+            state = match remaining {
+                Some(remaining) => self.not_empty.wait_timeout(state, remaining).expect(UNPOISONED).0,
+                None => self.not_empty.wait(state).expect(UNPOISONED),
             };
             // Decrement `woken` after a timeout or spurious wakeup too. Undercounting costs an extra notification, but overcounting would lose a wakeup.
             (state.asleep, state.woken) = (state.asleep - 1, state.woken.saturating_sub(1));
@@ -109,7 +109,7 @@ impl<T> Sender<T> {
     ///
     /// # Errors
     /// See [`Sender::try_send`].
-    pub fn try_send_quietly(&self, message: T) -> Result<bool, TrySendError<T>> {
+    pub fn try_send_without_wake(&self, message: T) -> Result<bool, TrySendError<T>> {
         self.0.push(message, self.0.limit).map(|state| state.woken < state.asleep)
     }
 
@@ -140,7 +140,7 @@ impl<T> Drop for Sender<T> {
         let mut state = self.0.state();
         state.senders -= 1;
         if state.senders == 0 {
-            self.0.filled.notify_all();
+            self.0.not_empty.notify_all();
         }
     }
 }
@@ -165,7 +165,7 @@ impl<T> Receiver<T> {
     /// Returns an iterator over the queued messages that never blocks.
     pub fn try_iter(&self) -> impl Iterator<Item = T> + use<T> {
         let queue = self.0.clone();
-        std::iter::from_fn(move || queue.state().waiting.pop_front())
+        std::iter::from_fn(move || queue.state().messages.pop_front())
     }
 
     /// Returns a blocking iterator that ends once the queue is empty and all senders have been dropped.
@@ -186,10 +186,10 @@ impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.receivers -= 1;
-        let left = (state.receivers == 0).then(|| std::mem::take(&mut state.waiting));
+        let remaining = (state.receivers == 0).then(|| std::mem::take(&mut state.messages));
         // Unlock first, because a message may own a handle to this queue, whose destructor takes the lock.
         drop(state);
-        drop(left);
+        drop(remaining);
     }
 }
 
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_queue_refuses_what_is_asked_for_and_takes_completions() {
+    fn full_queue_rejects_try_send_but_accepts_send() {
         let (sender, receiver) = queue(2);
         assert_eq!(sender.try_send(1), Ok(()));
         assert_eq!(sender.clone().try_send(2), Ok(()));
@@ -218,27 +218,27 @@ mod tests {
     }
 
     #[test]
-    fn messages_end_with_the_last_receiver() {
-        let ((sender, receiver), ticket) = (queue(2), Arc::new(()));
-        sender.send(ticket.clone()).unwrap();
+    fn messages_are_dropped_with_last_receiver() {
+        let ((sender, receiver), payload) = (queue(2), Arc::new(()));
+        sender.send(payload.clone()).unwrap();
         drop(receiver.clone());
-        assert_eq!(Arc::strong_count(&ticket), 2);
+        assert_eq!(Arc::strong_count(&payload), 2);
         drop(receiver);
-        assert_eq!(Arc::strong_count(&ticket), 1);
+        assert_eq!(Arc::strong_count(&payload), 1);
     }
 
     /// Each receiver waits at a barrier after taking one message, so a lost wakeup blocks the round.
     #[test]
-    fn as_many_receivers_wake_as_there_are_messages() {
+    fn each_message_wakes_one_receiver() {
         const RECEIVERS: usize = 3;
-        let ((sender, receiver), (tell, told)) = (queue(RECEIVERS), queue(RECEIVERS));
-        let all = Arc::new(std::sync::Barrier::new(RECEIVERS));
-        let threads = [Duration::MAX, Duration::MAX, Duration::from_micros(20)].map(|patience| {
-            let (receiver, tell, all) = (receiver.clone(), tell.clone(), all.clone());
+        let ((sender, receiver), (done_tx, done_rx)) = (queue(RECEIVERS), queue(RECEIVERS));
+        let barrier = Arc::new(std::sync::Barrier::new(RECEIVERS));
+        let threads = [Duration::MAX, Duration::MAX, Duration::from_micros(20)].map(|timeout| {
+            let (receiver, done_tx, barrier) = (receiver.clone(), done_tx.clone(), barrier.clone());
             std::thread::spawn(move || {
                 loop {
-                    match receiver.recv_timeout(patience) {
-                        Ok(round) if all.wait().is_leader() => tell.send(round).unwrap(),
+                    match receiver.recv_timeout(timeout) {
+                        Ok(round) if barrier.wait().is_leader() => done_tx.send(round).unwrap(),
                         Ok(_) | Err(RecvTimeoutError::Timeout) => {}
                         Err(RecvTimeoutError::Disconnected) => return,
                     }
@@ -248,17 +248,17 @@ mod tests {
         for round in 0..2000 {
             sender.try_send(round).unwrap();
             sender.send(round).unwrap();
-            if sender.try_send_quietly(round).unwrap() {
+            if sender.try_send_without_wake(round).unwrap() {
                 sender.wake();
             }
-            assert_eq!(told.recv_timeout(Duration::from_secs(60)), Ok(round));
+            assert_eq!(done_rx.recv_timeout(Duration::from_secs(60)), Ok(round));
         }
         drop(sender);
         threads.into_iter().for_each(|thread| thread.join().unwrap());
     }
 
     #[test]
-    fn a_message_that_nobody_will_take_comes_back() {
+    fn send_without_receivers_returns_message() {
         let (sender, receiver) = queue(2);
         drop(receiver);
         assert_eq!(sender.try_send(1), Err(TrySendError::Disconnected(1)));

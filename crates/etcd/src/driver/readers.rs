@@ -5,20 +5,20 @@
 //!
 //! A reader never waits for a client. Streams submit one bounded step at a time (see [`super::streams`]).
 
-use super::courtesy::Courtesy;
-use super::lists::Lists;
+use super::throttle::Throttle;
+use super::coalesce::RangeCoalescer;
 use super::queue::{Sender, queue};
-use super::{Shared, Ticket, background, core::die, slow};
+use super::{Shared, Responder, background, core::die, slow};
 use api::pb::etcdserverpb as pb;
 use rpc::metrics;
 use server::member::Outcome;
-use server::{Request, Response, Who, access, read};
+use server::{Request, Response, Principal, access, read};
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::mpsc::TrySendError;
 use std::time::{Duration, Instant};
 use store::watch::{HistoryJob, HistoryResult};
-use store::{Applied, Error, Kind, Pace, Patience};
+use store::{Applied, Error, Kind, YieldHook, CancelCheck};
 use tokio::sync::oneshot;
 
 /// Maximum number of reads queued for a reader pool. Further reads fail with `too many requests`.
@@ -30,13 +30,13 @@ const SNAPSHOT_THREADS: usize = 2;
 /// Factor by which watch history reads are charged against the background CPU share. It accounts for the hub and network threads that forward the events.
 const HISTORY_WEIGHT: u32 = 2;
 /// Throttling cost of sending a shared result to one more client, expressed in bytes of work.
-const HAND_OVER: usize = 4 << 10;
+const RESPONSE_COST_BYTES: usize = 4 << 10;
 
 /// A job for a reader thread.
 pub enum Job {
     Read {
-        ticket: Ticket,
-        who: Who,
+        responder: Responder,
+        principal: Principal,
         request: Request,
     },
     History {
@@ -44,7 +44,7 @@ pub enum Job {
         reply: super::hub::Feed,
     },
     /// Reads the next chunks of a RangeStream or Snapshot stream.
-    Step(Box<dyn FnOnce(Pace<'_>) + Send>),
+    Step(Box<dyn FnOnce(YieldHook<'_>) + Send>),
 }
 
 /// An item in a reader pool's queue.
@@ -55,7 +55,7 @@ enum Task {
 }
 
 /// A client that waits for the result of a unary read.
-type Asker = (Ticket, Who);
+type Waiter = (Responder, Principal);
 
 /// A handle to the reader thread pools.
 #[derive(Clone)]
@@ -65,7 +65,7 @@ pub struct Readers {
     history: Sender<Task>,
     hashes: Sender<Task>,
     snapshots: Sender<Task>,
-    askers: Arc<Lists<Asker>>,
+    coalescer: Arc<RangeCoalescer<Waiter>>,
 }
 
 impl Readers {
@@ -74,15 +74,15 @@ impl Readers {
     /// # Errors
     /// A thread could not be spawned.
     pub fn start(threads: usize, shared: &Arc<Shared>) -> std::io::Result<Readers> {
-        let askers = Arc::new(Lists::new(QUEUE_MAX));
-        let pool = |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &askers);
+        let coalescer = Arc::new(RangeCoalescer::new(QUEUE_MAX));
+        let pool = |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &coalescer);
         Ok(Readers {
             lists: pool("lister", threads, QUEUE_MAX)?,
             keys: pool("reader", threads, QUEUE_MAX)?,
             history: pool("historian", 1, QUEUE_MAX)?,
             hashes: pool("hasher", 1, HASHES_MAX)?,
             snapshots: pool("snapshot", SNAPSHOT_THREADS, QUEUE_MAX)?,
-            askers,
+            coalescer,
         })
     }
 
@@ -91,8 +91,8 @@ impl Readers {
         let pool = match job {
             // Watch history reads must not be dropped, so they bypass the limit. Only one is in flight at a time.
             Job::History { .. } => return drop(self.history.send(Task::Job(job))),
-            Job::Read { ticket, who, request: Request::Range(range) } if !range.range_end.is_empty() => {
-                return self.list(range, (ticket, who));
+            Job::Read { responder, principal, request: Request::Range(range) } if !range.range_end.is_empty() => {
+                return self.list(range, (responder, principal));
             }
             Job::Read { request: Request::Hash(_) | Request::HashKv(_), .. } => &self.hashes,
             Job::Read { request: Request::Range(_) | Request::MemberList(_), .. } => &self.keys,
@@ -101,24 +101,24 @@ impl Readers {
         self.queue(pool, Task::Job(job));
     }
 
-    fn list(&self, range: pb::RangeRequest, asker: Asker) {
-        match self.askers.join(range, asker) {
+    fn list(&self, range: pb::RangeRequest, waiter: Waiter) {
+        match self.coalescer.join(range, waiter) {
             Ok(Some(range)) => self.queue(&self.lists, Task::List(range)),
             Ok(None) => {}
-            Err((ticket, _)) => ticket.answer(Err(api::Error::RequestTooManyRequests)),
+            Err((responder, _)) => responder.respond(Err(api::Error::RequestTooManyRequests)),
         }
     }
 
     fn queue(&self, pool: &Sender<Task>, task: Task) {
-        let (task, why) = match pool.try_send(task) {
+        let (task, error) = match pool.try_send(task) {
             Ok(()) => return,
             Err(TrySendError::Full(task)) => (task, api::Error::RequestTooManyRequests),
             Err(TrySendError::Disconnected(task)) => (task, api::Error::Stopped),
         };
         match task {
-            Task::Job(job) => job.refuse(why),
+            Task::Job(job) => job.reject(error),
             Task::List(range) => {
-                self.askers.take(&range).into_iter().for_each(|(ticket, _)| ticket.answer(Err(why.clone())));
+                self.coalescer.take(&range).into_iter().for_each(|(responder, _)| responder.respond(Err(error.clone())));
             }
         }
     }
@@ -126,7 +126,7 @@ impl Readers {
     /// Runs one step of a RangeStream on a reader thread.
     pub async fn range_step<T: Send + 'static>(
         &self,
-        step: impl FnOnce(Pace<'_>) -> Result<T, api::Error> + Send + 'static,
+        step: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
     ) -> Result<T, api::Error> {
         run_step(&self.lists, step).await
     }
@@ -134,7 +134,7 @@ impl Readers {
     /// Runs one step of a Snapshot stream. These have their own threads, so that no volume of lists can delay a backup.
     pub async fn snapshot_step<T: Send + 'static>(
         &self,
-        step: impl FnOnce(Pace<'_>) -> Result<T, api::Error> + Send + 'static,
+        step: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
     ) -> Result<T, api::Error> {
         run_step(&self.snapshots, step).await
     }
@@ -142,12 +142,12 @@ impl Readers {
 
 async fn run_step<T: Send + 'static>(
     pool: &Sender<Task>,
-    step: impl FnOnce(Pace<'_>) -> Result<T, api::Error> + Send + 'static,
+    step: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
 ) -> Result<T, api::Error> {
     let (out, result) = oneshot::channel();
-    let job = Job::Step(Box::new(move |pace| {
+    let job = Job::Step(Box::new(move |yield_hook| {
         if !out.is_closed() {
-            drop(out.send(step(pace)));
+            drop(out.send(step(yield_hook)));
         }
     }));
     // The queue limit does not apply, because each open stream has at most one step queued.
@@ -156,9 +156,9 @@ async fn run_step<T: Send + 'static>(
 }
 
 impl Job {
-    fn refuse(self, why: api::Error) {
-        if let Job::Read { ticket, .. } = self {
-            ticket.answer(Err(why));
+    fn reject(self, error: api::Error) {
+        if let Job::Read { responder, .. } = self {
+            responder.respond(Err(error));
         }
     }
 }
@@ -169,19 +169,19 @@ fn pool(
     threads: usize,
     waiting_max: usize,
     shared: &Arc<Shared>,
-    askers: &Arc<Lists<Asker>>,
+    coalescer: &Arc<RangeCoalescer<Waiter>>,
 ) -> std::io::Result<Sender<Task>> {
     let (tasks, waiting) = queue(waiting_max);
     for n in 0..threads {
-        let (shared, waiting, askers) = (shared.clone(), waiting.clone(), askers.clone());
+        let (shared, waiting, coalescer) = (shared.clone(), waiting.clone(), coalescer.clone());
         background(format!("{name}-{n}"), move || {
-            super::memory::keep_for_long_work();
-            let courtesy = Courtesy::new(shared.clone());
+            super::memory::use_background_arena();
+            let throttle = Throttle::new(shared.clone());
             for task in waiting.iter() {
-                courtesy.begin();
-                counted(|| match task {
-                    Task::Job(job) => look(&shared, job, &courtesy),
-                    Task::List(range) => answer(&shared, askers.take(&range), &Request::Range(range), &courtesy),
+                throttle.begin();
+                track_open_read(|| match task {
+                    Task::Job(job) => run_job(&shared, job, &throttle),
+                    Task::List(range) => serve_read(&shared, coalescer.take(&range), &Request::Range(range), &throttle),
                 });
             }
         })?;
@@ -189,30 +189,30 @@ fn pool(
     Ok(tasks)
 }
 
-fn counted(read: impl FnOnce()) {
+fn track_open_read(read: impl FnOnce()) {
     metrics::OPEN_READS.add(1);
     read();
     metrics::OPEN_READS.add(-1);
 }
 
-fn look(shared: &Shared, job: Job, courtesy: &Courtesy) {
-    let pace: Pace<'_> = &|bytes| courtesy.step(bytes);
+fn run_job(shared: &Shared, job: Job, throttle: &Throttle) {
+    let yield_hook: YieldHook<'_> = &|bytes| throttle.step(bytes);
     match job {
-        Job::Read { ticket, who, request } => answer(shared, vec![(ticket, who)], &request, courtesy),
-        Job::Step(step) => step(pace),
+        Job::Read { responder, principal, request } => serve_read(shared, vec![(responder, principal)], &request, throttle),
+        Job::Step(step) => step(yield_hook),
         Job::History { job, reply } => {
-            courtesy.weigh(HISTORY_WEIGHT);
+            throttle.set_weight(HISTORY_WEIGHT);
             let applied = shared.applied.load_full();
-            let present = || shared.applied.load().revision();
-            let result: HistoryResult = match job.run_paced(&*applied, pace, &present) {
+            let current_revision = || shared.applied.load().revision();
+            let result: HistoryResult = match job.run_throttled(&*applied, yield_hook, &current_revision) {
                 Ok(result) => result,
                 Err(e) => die(&server::Fatal::new(e.to_string())),
             };
-            let until = result.gives_way_until();
+            let until = result.throttle_until();
             reply.history(result);
-            applied.let_go(&|bytes| {
-                if present() <= until {
-                    pace(bytes);
+            applied.drop_throttled(&|bytes| {
+                if current_revision() <= until {
+                    yield_hook(bytes);
                 }
             });
         }
@@ -220,86 +220,86 @@ fn look(shared: &Shared, job: Job, courtesy: &Courtesy) {
 }
 
 /// Executes `request` once and sends the result to all `waiters`.
-fn answer(shared: &Shared, askers: Vec<Asker>, request: &Request, courtesy: &Courtesy) {
-    let pace: Pace<'_> = &|bytes| courtesy.step(bytes);
+fn serve_read(shared: &Shared, waiters: Vec<Waiter>, request: &Request, throttle: &Throttle) {
+    let yield_hook: YieldHook<'_> = &|bytes| throttle.step(bytes);
     let applied = shared.applied.load_full();
-    let tickets = permitted(askers, request, &applied);
-    if !tickets.is_empty() {
-        let gone = Cell::new(0);
-        let patience: Patience<'_> = &|bytes| {
-            pace(bytes);
-            gone.set(gone.get() + tickets[gone.get()..].iter().take_while(|ticket| !ticket.is_awaited()).count());
-            gone.get() < tickets.len()
+    let responders = permitted(waiters, request, &applied);
+    if !responders.is_empty() {
+        let canceled = Cell::new(0);
+        let keep_going: CancelCheck<'_> = &|bytes| {
+            yield_hook(bytes);
+            canceled.set(canceled.get() + responders[canceled.get()..].iter().take_while(|responder| !responder.is_awaited()).count());
+            canceled.get() < responders.len()
         };
-        let begun = Instant::now();
-        let outcome = read::run_for_the_wire(&applied, request.clone(), patience).map_err(|e| match e {
+        let started = Instant::now();
+        let outcome = read::run_encoded(&applied, request.clone(), keep_going).map_err(|e| match e {
             Error::Refused(e) => e,
             Error::Fatal(text) => die(&server::Fatal::new(text)),
         });
-        for (n, (outcome, ticket)) in std::iter::repeat_n(outcome, tickets.len()).zip(tickets).enumerate() {
+        for (n, (outcome, responder)) in std::iter::repeat_n(outcome, responders.len()).zip(responders).enumerate() {
             if n > 0 {
-                pace(HAND_OVER);
+                yield_hook(RESPONSE_COST_BYTES);
             }
-            observe(request, &outcome, (ticket.begun(), begun), shared.slow_apply);
-            ticket.answer(outcome);
+            observe(request, &outcome, (responder.started(), started), shared.slow_apply);
+            responder.respond(outcome);
         }
     }
-    applied.let_go(pace);
+    applied.drop_throttled(yield_hook);
 }
 
 /// Returns the responders of the clients that are still waiting and are authorized in `applied`, which may be newer than the state that admitted them. Canceled reads are skipped so that they do not compete with their own retries.
-fn permitted(askers: Vec<Asker>, request: &Request, applied: &Applied) -> Vec<Ticket> {
-    let mut tickets = Vec::with_capacity(askers.len());
-    for (ticket, who) in askers.into_iter().filter(|(ticket, _)| ticket.is_awaited()) {
-        match access::check_read(&who, request, applied) {
-            Ok(()) => tickets.push(ticket),
-            Err(e) => ticket.answer(Err(e)),
+fn permitted(waiters: Vec<Waiter>, request: &Request, applied: &Applied) -> Vec<Responder> {
+    let mut responders = Vec::with_capacity(waiters.len());
+    for (responder, principal) in waiters.into_iter().filter(|(responder, _)| responder.is_awaited()) {
+        match access::check_read(&principal, request, applied) {
+            Ok(()) => responders.push(responder),
+            Err(e) => responder.respond(Err(e)),
         }
     }
-    tickets
+    responders
 }
 
 /// Records the metrics of a finished read, and logs it if it was slow.
-pub fn observe(request: &Request, outcome: &Outcome, (asked, begun): (Option<Instant>, Instant), slow: Duration) {
+pub fn observe(request: &Request, outcome: &Outcome, (received, started): (Option<Instant>, Instant), slow: Duration) {
     if let Request::Range(_) | Request::Txn(_) = request {
-        slow::read(request, outcome.as_ref().map_err(ToString::to_string), (asked, begun), slow);
+        slow::log_read(request, outcome.as_ref().map_err(ToString::to_string), (received, started), slow);
     }
     match (request, outcome) {
         (Request::Range(_), _) => {
             metrics::RANGES.inc();
-            metrics::RANGE.of(Kind::Range, outcome.is_ok()).observe_seconds(begun.elapsed());
+            metrics::RANGE.get(Kind::Range, outcome.is_ok()).observe_seconds(started.elapsed());
         }
-        (Request::Hash(_), _) => metrics::HASH.observe_seconds(begun.elapsed()),
-        (Request::HashKv(_), _) => metrics::HASH_KV.observe_seconds(begun.elapsed()),
-        (_, Ok(Response::Txn(response))) => metrics::RANGES.add(ranges(response)),
+        (Request::Hash(_), _) => metrics::HASH.observe_seconds(started.elapsed()),
+        (Request::HashKv(_), _) => metrics::HASH_KV.observe_seconds(started.elapsed()),
+        (_, Ok(Response::Txn(response))) => metrics::RANGES.add(count_ranges(response)),
         _ => {}
     }
 }
 
 /// Counts the range operations that a transaction executed, including nested ones.
-fn ranges(txn: &pb::TxnResponse) -> u64 {
+fn count_ranges(txn: &pb::TxnResponse) -> u64 {
     let count = |op: &pb::ResponseOp| match &op.response {
         Some(pb::response_op::Response::ResponseRange(_)) => 1,
-        Some(pb::response_op::Response::ResponseTxn(inner)) => ranges(inner),
+        Some(pb::response_op::Response::ResponseTxn(inner)) => count_ranges(inner),
         _ => 0,
     };
     txn.responses.iter().map(count).sum()
 }
 
-impl Ticket {
+impl Responder {
     /// Returns `false` if this is a unary call that the client has canceled.
     fn is_awaited(&self) -> bool {
-        !matches!(self, Ticket::Unary { out, .. } if out.is_closed())
+        !matches!(self, Responder::Unary { out, .. } if out.is_closed())
     }
 
     /// Sends the result to the caller. Does nothing if the caller has stopped waiting.
-    pub fn answer(self, result: Result<Response, api::Error>) {
+    pub fn respond(self, result: Result<Response, api::Error>) {
         match (self, result) {
-            (Ticket::Unary { out, .. }, result) => drop(out.send(result)),
-            (Ticket::Then(then), result) => (then.0)(result),
-            (Ticket::Chunks { out, .. }, Err(e)) => drop(out.send(Err(e))),
-            (Ticket::Image(out), Err(e)) => drop(out.send(Err(e))),
-            (Ticket::Chunks { .. } | Ticket::Image(_), Ok(_)) => {}
+            (Responder::Unary { out, .. }, result) => drop(out.send(result)),
+            (Responder::Callback(then), result) => (then.0)(result),
+            (Responder::RangeStream { out, .. }, Err(e)) => drop(out.send(Err(e))),
+            (Responder::Snapshot(out), Err(e)) => drop(out.send(Err(e))),
+            (Responder::RangeStream { .. } | Responder::Snapshot(_), Ok(_)) => {}
         }
     }
 }

@@ -1,13 +1,13 @@
 //! Builds the client and peer TLS configuration from the flags, including self-signed certificates. Error messages match Go etcd's.
 
-use super::join::names_of;
-use crate::config::{Config, Url, gates::Gate, joined, tls_version};
-use rpc::metrics::FileFigures;
-use rpc::{Guard, peer};
+use super::join::reverse_resolver;
+use crate::config::{Config, Url, gates::Gate, join_urls, tls_version};
+use rpc::metrics::KeyFileStats;
+use rpc::{TlsPolicy, peer};
 use server::Fatal;
 use std::net::IpAddr;
 use std::sync::Arc;
-use tls::{Live, Settings, self_made};
+use tls::{CertStore, Settings, self_signed_cert};
 use tracing::{info, warn};
 
 /// ALPN protocols offered to clients: HTTP/2 for gRPC, and HTTP/1.1.
@@ -17,9 +17,9 @@ const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
 #[derive(Clone)]
 pub struct Credentials {
     /// TLS files for client listeners, or `None` if clients are served without TLS.
-    pub clients: Option<Arc<Live>>,
+    pub clients: Option<Arc<CertStore>>,
     /// TLS files for dialing peers. They are also used to serve peers if they include a certificate.
-    pub peers: Arc<Live>,
+    pub peers: Arc<CertStore>,
     pub connector: Arc<dyn peer::Connector>,
 }
 
@@ -29,10 +29,10 @@ impl Credentials {
     /// # Errors
     /// A file is missing, or a certificate and key do not match.
     pub fn open(config: &Config) -> Result<Credentials, Fatal> {
-        let (clients, peers) = (of_clients(config)?, of_peers(config)?);
+        let (clients, peers) = (client_settings(config)?, peer_settings(config)?);
         let urls = [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
         let is_needed = urls.into_iter().flatten().any(Url::is_tls);
-        let clients = match (!clients.is_empty()).then(|| Live::open(clients)).transpose() {
+        let clients = match (!clients.is_empty()).then(|| CertStore::open(clients)).transpose() {
             // Go etcd does not read files that no listener uses.
             Err(error) if !is_needed => {
                 warn!(error, "ignoring unusable client TLS files because no client URL uses TLS");
@@ -40,29 +40,29 @@ impl Credentials {
             }
             opened => opened.map_err(Fatal::new)?,
         };
-        let peers = Live::open(peers).map_err(Fatal::new)?;
-        let connector = Arc::new(peer::Dial::new(peers.clone(), local_address(config)));
+        let peers = CertStore::open(peers).map_err(Fatal::new)?;
+        let connector = Arc::new(peer::PeerConnector::new(peers.clone(), local_address(config)));
         Ok(Credentials { clients, peers, connector })
     }
 
     /// Returns expiry and reload metrics for the client and peer TLS files. Sets without a certificate are omitted.
-    pub fn figures(&self) -> Vec<FileFigures> {
+    pub fn stats(&self) -> Vec<KeyFileStats> {
         let sets = self.clients.iter().map(|live| ("client", live)).chain([("peer", &self.peers)]);
-        let figures = |(side, live): (&'static str, &Arc<Live>)| FileFigures {
+        let stats = |(side, live): (&'static str, &Arc<CertStore>)| KeyFileStats {
             side,
             days: live.expiries().into_iter().map(|expiry| (expiry.file, expiry.days)).collect(),
             reloads: live.reloads(),
             failures: live.failures(),
-            stale: live.stale().is_some(),
+            stale: live.reload_error().is_some(),
         };
-        sets.map(figures).filter(|figures| !figures.days.is_empty()).collect()
+        sets.map(stats).filter(|stats| !stats.days.is_empty()).collect()
     }
 
     /// Returns the TLS acceptor for client URL `url`.
     ///
     /// # Errors
     /// The server certificate or a required trusted CA is missing.
-    pub fn guard(&self, config: &Config, url: &Url) -> Result<Guard, Fatal> {
+    pub fn client_acceptor(&self, config: &Config, url: &Url) -> Result<TlsPolicy, Fatal> {
         let missing = || {
             Fatal::new(format!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
@@ -70,41 +70,41 @@ impl Credentials {
         };
         let live = self.clients.clone().ok_or_else(missing)?;
         let server = tls::Server::new(live, PROTOCOLS).map_err(Fatal::new)?;
-        Ok(Guard { server: Arc::new(server), names_users: config.client_cert_auth, addresses: None })
+        Ok(TlsPolicy { server: Arc::new(server), client_cert_auth: config.client_cert_auth, addresses: None })
     }
 
     /// Returns the TLS acceptor for `--listen-metrics-urls`. It uses the client TLS settings, and also checks certificate SANs against the remote address.
     ///
     /// # Errors
     /// The server certificate or a required trusted CA is missing.
-    pub fn metrics_guard(&self, config: &Config) -> Result<Guard, Fatal> {
+    pub fn metrics_acceptor(&self, config: &Config) -> Result<TlsPolicy, Fatal> {
         let missing =
             || Fatal::new("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url");
         let live = self.clients.clone().ok_or_else(missing)?;
         let server = Arc::new(tls::Server::new(live, PROTOCOLS).map_err(Fatal::new)?);
-        let addresses = scrapers_names(config);
-        Ok(Guard { server, names_users: false, addresses })
+        let addresses = metrics_san_resolver(config);
+        Ok(TlsPolicy { server, client_cert_auth: false, addresses })
     }
 
     /// Returns the TLS acceptor for peer URL `url`.
     ///
     /// # Errors
     /// The peer certificate or a required trusted CA is missing.
-    pub fn gate(&self, config: &Config, url: &Url) -> Result<peer::Gate, Fatal> {
-        let addresses = peers_names(config);
-        let failed = |why| Fatal::new(format!("cannot listen on TLS for {}: {why}", url.authority()));
-        peer::Gate::new(self.peers.clone(), addresses).map_err(failed)
+    pub fn peer_acceptor(&self, config: &Config, url: &Url) -> Result<peer::TlsAcceptor, Fatal> {
+        let addresses = peer_san_resolver(config);
+        let failed = |reason| Fatal::new(format!("cannot listen on TLS for {}: {reason}", url.authority()));
+        peer::TlsAcceptor::new(self.peers.clone(), addresses).map_err(failed)
     }
 }
 
 /// Returns the resolver for checking a peer certificate's SANs against the remote address, or `None` if that check is disabled.
-fn peers_names(config: &Config) -> Option<tls::NamesOf> {
-    (!config.peer_skip_client_san_verification).then(names_of)
+fn peer_san_resolver(config: &Config) -> Option<tls::ReverseLookup> {
+    (!config.peer_skip_client_san_verification).then(reverse_resolver)
 }
 
 /// Returns the resolver for checking a metrics client certificate's SANs against the remote address, or `None` if that check is disabled.
-fn scrapers_names(config: &Config) -> Option<tls::NamesOf> {
-    (!config.client_skip_client_san_verification).then(names_of)
+fn metrics_san_resolver(config: &Config) -> Option<tls::ReverseLookup> {
+    (!config.client_skip_client_san_verification).then(reverse_resolver)
 }
 
 /// Returns the source address for peer connections (feature gate `SetMemberLocalAddr`, etcd `InferLocalAddr`): the first IP in `--initial-advertise-peer-urls` that is neither loopback nor unspecified.
@@ -112,7 +112,7 @@ fn local_address(config: &Config) -> Option<IpAddr> {
     if !config.enabled(Gate::SetMemberLocalAddr) {
         return None;
     }
-    let urls = joined(&config.initial_advertise_peer_urls);
+    let urls = join_urls(&config.initial_advertise_peer_urls);
     info!("advertise-peer-urls" = urls, "searching for a suitable member local address in AdvertisePeerURLs");
     let addresses = config.initial_advertise_peer_urls.iter().filter_map(|url| url.host.parse::<IpAddr>().ok());
     let found = addresses.into_iter().find(|ip| !ip.is_loopback() && !ip.is_unspecified());
@@ -126,7 +126,7 @@ fn local_address(config: &Config) -> Option<IpAddr> {
     found
 }
 
-fn of_clients(config: &Config) -> Result<Settings, Fatal> {
+fn client_settings(config: &Config) -> Result<Settings, Fatal> {
     let settings = Settings {
         cert: config.cert_file.clone(),
         key: config.key_file.clone(),
@@ -151,13 +151,13 @@ fn of_clients(config: &Config) -> Result<Settings, Fatal> {
             } else {
                 settings
             };
-            with_self_made(config, settings, "client", &urls)
+            with_self_signed(config, settings, "client", &urls)
         }
         false => Ok(settings),
     }
 }
 
-fn of_peers(config: &Config) -> Result<Settings, Fatal> {
+fn peer_settings(config: &Config) -> Result<Settings, Fatal> {
     let settings = Settings {
         cert: config.peer_cert_file.clone(),
         key: config.peer_key_file.clone(),
@@ -170,7 +170,7 @@ fn of_peers(config: &Config) -> Result<Settings, Fatal> {
         allowed_hostnames: config.peer_cert_allowed_hostname.clone(),
         // As in Go etcd, SRV discovery without a trusted CA verifies peer certificates against the discovery domain. This applies only to the first start, because members know each other's addresses afterward.
         server_name: Some(config.discovery_srv.clone()).filter(|domain| {
-            !domain.is_empty() && config.peer_trusted_ca_file.is_empty() && !crate::config::has_log(config)
+            !domain.is_empty() && config.peer_trusted_ca_file.is_empty() && !crate::config::has_wal(config)
         }),
         ..common(config)
     };
@@ -180,7 +180,7 @@ fn of_peers(config: &Config) -> Result<Settings, Fatal> {
     let is_auto = config.peer_auto_tls && settings.is_empty();
     let settings = if is_auto { without_verification(config, &settings, "peer") } else { settings };
     match is_auto {
-        true => with_self_made(config, settings, "peer", &config.listen_peer_urls),
+        true => with_self_signed(config, settings, "peer", &config.listen_peer_urls),
         false => Ok(settings),
     }
 }
@@ -197,7 +197,7 @@ fn common(config: &Config) -> Settings {
 /// Drops the settings that would verify the other side. Go etcd ignores them with `--auto-tls` and `--peer-auto-tls`,
 /// and members could never satisfy them with self-signed certificates.
 fn without_verification(config: &Config, settings: &Settings, endpoint: &str) -> Settings {
-    if settings.demands_certificates() || !settings.allowed_cns.is_empty() || !settings.allowed_hostnames.is_empty() {
+    if settings.requires_client_cert() || !settings.allowed_cns.is_empty() || !settings.allowed_hostnames.is_empty() {
         warn!(
             endpoint,
             "ignoring client certificate authentication because auto TLS is enabled; any client can connect"
@@ -207,11 +207,11 @@ fn without_verification(config: &Config, settings: &Settings, endpoint: &str) ->
 }
 
 /// Adds a self-signed certificate to `settings`. Verification is disabled, because no CA has signed such certificates.
-fn with_self_made(config: &Config, settings: Settings, folder: &str, urls: &[Url]) -> Result<Settings, Fatal> {
+fn with_self_signed(config: &Config, settings: Settings, dir: &str, urls: &[Url]) -> Result<Settings, Fatal> {
     let hosts: Vec<String> = urls.iter().map(|url| url.host.clone()).collect();
-    let folder = config.data_path().join("fixtures").join(folder);
-    let made = self_made(&folder, &hosts, config.self_signed_cert_validity).map_err(Fatal::new)?;
-    let (cert, key) = (made.cert.display().to_string(), made.key.display().to_string());
+    let dir = config.data_path().join("fixtures").join(dir);
+    let generated = self_signed_cert(&dir, &hosts, config.self_signed_cert_validity).map_err(Fatal::new)?;
+    let (cert, key) = (generated.cert.display().to_string(), generated.key.display().to_string());
     Ok(Settings { cert, key, skip_verify: true, ..settings })
 }
 
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_see_the_first_address_that_is_advertised_and_no_loopback_if_the_gate_says_so() {
+    fn local_addr_gate_selects_first_non_loopback_peer_ip() {
         let mut config = Config {
             initial_advertise_peer_urls: Url::parse_list("http://127.0.0.1:1,http://192.0.2.7:1,http://name:1")
                 .unwrap(),
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn files_and_rules_are_those_of_the_settings() {
+    fn tls_settings_follow_config() {
         let security = "{cert-file: a, key-file: b, client-cert-file: c, client-key-file: d, trusted-ca-file: e, \
                         client-cert-auth: true, allowed-cn: [f], allowed-hostname: [g]}";
         let config = read(&format!(
@@ -263,17 +263,17 @@ mod tests {
             crl: "i".into(),
             ..Settings::default()
         };
-        assert_eq!(of_clients(&config).unwrap(), expected);
-        assert_eq!(of_peers(&config).unwrap(), expected);
+        assert_eq!(client_settings(&config).unwrap(), expected);
+        assert_eq!(peer_settings(&config).unwrap(), expected);
     }
 
     #[test]
-    fn names_are_compared_with_addresses_unless_the_settings_say_otherwise() {
+    fn san_verification_is_enabled_unless_skipped() {
         let default = Config::default();
-        assert!(peers_names(&default).is_some() && scrapers_names(&default).is_some());
+        assert!(peer_san_resolver(&default).is_some() && metrics_san_resolver(&default).is_some());
         let peers = read("peer-transport-security: {skip-client-san-verification: true}");
-        assert!(peers_names(&peers).is_none() && scrapers_names(&peers).is_some());
+        assert!(peer_san_resolver(&peers).is_none() && metrics_san_resolver(&peers).is_some());
         let scrapers = read("client-transport-security: {skip-client-san-verification: true}");
-        assert!(peers_names(&scrapers).is_some() && scrapers_names(&scrapers).is_none());
+        assert!(peer_san_resolver(&scrapers).is_some() && metrics_san_resolver(&scrapers).is_none());
     }
 }

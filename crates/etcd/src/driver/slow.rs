@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use tracing::warn;
 
 /// Logs a warning if a read was slow to execute, and a trace if it was slow including its time in the queue.
-pub fn read(
+pub fn log_read(
     request: &Request,
     outcome: Result<&Response, String>,
-    (asked, begun): (Option<Instant>, Instant),
-    slow: Duration,
+    (received, started): (Option<Instant>, Instant),
+    threshold: Duration,
 ) {
-    let took = begun.elapsed();
-    if let Some(asked) = asked {
-        trace::read(request, outcome.as_ref().ok().copied(), asked, begun);
+    let took = started.elapsed();
+    if let Some(received) = received {
+        trace::log_read(request, outcome.as_ref().ok().copied(), received, started);
     }
-    if took <= slow {
+    if took <= threshold {
         return;
     }
     let (prefix, text) = match request {
@@ -25,29 +25,29 @@ pub fn read(
         Request::Txn(r) => ("read-only txn ", rpc::txn_text(r)),
         _ => return,
     };
-    let response = outcome.as_ref().map_or_else(|_| String::new(), |response| found(response));
-    tell(prefix, &text, &response, outcome.err(), took, slow);
+    let response = outcome.as_ref().map_or_else(|_| String::new(), |response| response_summary(response));
+    warn_slow(prefix, &text, &response, outcome.err(), took, threshold);
     metrics::SLOW_APPLY.inc();
 }
 
 /// Logs a slow batch of `count` entries that ends at `index`. `per_entry` is their average apply time.
-pub fn entries(count: u64, index: u64, each: Duration, slow: Duration) {
+pub fn log_entries(count: u64, index: u64, per_entry: Duration, threshold: Duration) {
     let first = (index + 1).saturating_sub(count);
     let text = if count == 1 { format!("entry {index}") } else { format!("entries {first} to {index} (average per entry)") };
-    tell("", &text, "", None, each, slow);
+    warn_slow("", &text, "", None, per_entry, threshold);
     metrics::SLOW_APPLY.add(count);
 }
 
-fn tell(prefix: &str, request: &str, response: &str, error: Option<String>, took: Duration, slow: Duration) {
-    let (took, slow) = (go::format_duration(took), go::format_duration(slow));
+fn warn_slow(prefix: &str, request: &str, response: &str, error: Option<String>, took: Duration, threshold: Duration) {
+    let (took, threshold) = (go::format_duration(took), go::format_duration(threshold));
     let text = "apply request took too long";
     match error {
-        None => warn!(took, "expected-duration" = slow, prefix, request, response, "{text}"),
-        Some(error) => warn!(took, "expected-duration" = slow, prefix, request, response, error, "{text}"),
+        None => warn!(took, "expected-duration" = threshold, prefix, request, response, "{text}"),
+        Some(error) => warn!(took, "expected-duration" = threshold, prefix, request, response, error, "{text}"),
     }
 }
 
-fn found(response: &Response) -> String {
+fn response_summary(response: &Response) -> String {
     use prost::Message as _;
     match response {
         Response::Range(r) => format!("range_response_count:{} size:{}", r.kvs.len(), r.encoded_len()),

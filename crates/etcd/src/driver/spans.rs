@@ -18,7 +18,7 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{self as sdk, Sampler, SdkTracer, SdkTracerProvider, SpanData};
-use rpc::{Attribute, Origin, Span, Spans};
+use rpc::{Attribute, SpanOrigin, Span, CallTracer};
 use server::Fatal;
 use std::io;
 use std::sync::Arc;
@@ -38,14 +38,14 @@ const MILLION: f64 = 1_000_000.0;
 /// Maximum characters of a status message in a span, because a message may quote a request header of any size.
 const MESSAGE_MAX: usize = 1024;
 /// How long shutdown waits for the remaining spans to be exported.
-const LAST: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The connection to the OpenTelemetry collector. Dropping it flushes the remaining spans.
 pub struct Collector {
     provider: SdkTracerProvider,
     tracer: Arc<Recorder>,
     /// Dropping this stops the thread that drives the collector connection.
-    end: Option<oneshot::Sender<()>>,
+    shutdown: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -54,12 +54,12 @@ impl Collector {
     ///
     /// # Errors
     /// The collector address is invalid, or the thread could not be spawned.
-    pub fn of(config: &Config) -> Result<Option<Collector>, Fatal> {
+    pub fn from_config(config: &Config) -> Result<Option<Collector>, Fatal> {
         if !config.enable_distributed_tracing {
             return Ok(None);
         }
         let address = &config.distributed_tracing_address;
-        let failed = |why: String| Fatal::new(format!("--distributed-tracing-address={address}: {why}"));
+        let failed = |reason: String| Fatal::new(format!("--distributed-tracing-address={address}: {reason}"));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|e| failed(e.to_string()))?;
         let exporter = {
@@ -68,10 +68,10 @@ impl Collector {
             let endpoint = endpoint.timeout(export_timeout()).connect_timeout(export_timeout());
             SpanExporter::builder().with_tonic().with_channel(endpoint.connect_with_connector_lazy(Dialer)).build()
         };
-        let exporter = Telling { inner: exporter.map_err(|e| failed(e.to_string()))?, failing: AtomicBool::new(false) };
-        let (end, ended) = oneshot::channel::<()>();
+        let exporter = LoggingExporter { inner: exporter.map_err(|e| failed(e.to_string()))?, failing: AtomicBool::new(false) };
+        let (shutdown, shutdown_rx) = oneshot::channel::<()>();
         // The thread exits when the shutdown sender is dropped.
-        let thread = super::spawn("spans", move || runtime.block_on(async { drop(ended.await) }))?;
+        let thread = super::spawn("spans", move || runtime.block_on(async { drop(shutdown_rx.await) }))?;
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(exporter)
             .with_sampler(Sampler::ParentBased(Box::new(sampler(config.distributed_tracing_sampling_rate))))
@@ -88,21 +88,21 @@ impl Collector {
         info!("distributed tracing setup enabled");
         let child_tracer = Arc::new(provider.tracer("go.etcd.io/etcd"));
         let tracer = Arc::new(Recorder { tracer, child_tracer, propagator: TraceContextPropagator::new() });
-        Ok(Some(Collector { provider, tracer, end: Some(end), thread: Some(thread) }))
+        Ok(Some(Collector { provider, tracer, shutdown: Some(shutdown), thread: Some(thread) }))
     }
 
     /// Returns the tracer that creates RPC spans.
-    pub fn spans(&self) -> Arc<dyn Spans> {
+    pub fn spans(&self) -> Arc<dyn CallTracer> {
         self.tracer.clone()
     }
 }
 
 impl Drop for Collector {
     fn drop(&mut self) {
-        if let Err(e) = self.provider.shutdown_with_timeout(LAST) {
+        if let Err(e) = self.provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT) {
             warn!(error = %e, "failed to flush tracing spans at shutdown");
         }
-        drop(self.end.take());
+        drop(self.shutdown.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
             warn!("the span exporter thread panicked");
         }
@@ -162,8 +162,8 @@ struct Recorder {
     propagator: TraceContextPropagator,
 }
 
-impl Spans for Recorder {
-    fn begin(&self, service: &'static str, method: &'static str, origin: &Origin<'_>) -> Option<Arc<dyn Span>> {
+impl CallTracer for Recorder {
+    fn begin(&self, service: &'static str, method: &'static str, origin: &SpanOrigin<'_>) -> Option<Arc<dyn Span>> {
         let parent = self.propagator.extract_with_context(&Context::new(), &Headers(origin));
         let name = format!("{service}/{method}");
         let server = origin.server.map(|server| {
@@ -180,7 +180,7 @@ impl Spans for Recorder {
 }
 
 /// The W3C trace context headers of a request.
-struct Headers<'a>(&'a Origin<'a>);
+struct Headers<'a>(&'a SpanOrigin<'a>);
 
 impl Extractor for Headers<'_> {
     fn get(&self, key: &str) -> Option<&str> {
@@ -228,7 +228,7 @@ impl Span for OpenSpan {
 
     fn end(&self, code: Code, message: &str) {
         let span = self.context.span();
-        span.set_attribute(KeyValue::new("rpc.response.status_code", name(code)));
+        span.set_attribute(KeyValue::new("rpc.response.status_code", code_name(code)));
         // Mark the span as failed only for server errors. The other codes indicate client errors.
         if matches!(
             code,
@@ -246,7 +246,7 @@ impl Span for OpenSpan {
 }
 
 /// Returns the canonical name of a gRPC status code.
-fn name(code: Code) -> &'static str {
+fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
         Code::Cancelled => "CANCELLED",
@@ -270,12 +270,12 @@ fn name(code: Code) -> &'static str {
 
 /// A span exporter that logs when exports start failing and when they recover.
 #[derive(Debug)]
-struct Telling {
+struct LoggingExporter {
     inner: SpanExporter,
     failing: AtomicBool,
 }
 
-impl sdk::SpanExporter for Telling {
+impl sdk::SpanExporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let spans = batch.len();
         let outcome = self.inner.export(batch).await;
@@ -306,25 +306,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_say_who_is_meant_and_how_many_are_collected() {
-        assert!(Collector::of(&Config::default()).unwrap().is_none());
+    fn resource_and_sampler_follow_config() {
+        assert!(Collector::from_config(&Config::default()).unwrap().is_none());
         let config = Config {
             distributed_tracing_service_name: "etcd-a".into(),
             distributed_tracing_instance_id: "m1".into(),
             ..Config::default()
         };
-        let shown = |config: &Config| {
+        let attributes = |config: &Config| {
             let mut all: Vec<_> = resource(config).iter().map(|(key, value)| format!("{key}={value}")).collect();
             all.sort();
             all
         };
-        assert_eq!(shown(&config), ["service.instance.id=m1", "service.name=etcd-a"]);
-        assert_eq!(shown(&Config::default()), ["service.name=etcd"]);
+        assert_eq!(attributes(&config), ["service.instance.id=m1", "service.name=etcd-a"]);
+        assert_eq!(attributes(&Config::default()), ["service.name=etcd"]);
         assert!(matches!(sampler(0), Sampler::AlwaysOff));
-        assert!(matches!(sampler(250_000), Sampler::TraceIdRatioBased(part) if (part - 0.25).abs() < 1e-9));
+        assert!(matches!(sampler(250_000), Sampler::TraceIdRatioBased(ratio) if (ratio - 0.25).abs() < 1e-9));
         let bad =
             Config { enable_distributed_tracing: true, distributed_tracing_address: "a b".into(), ..Config::default() };
-        let why = Collector::of(&bad).err().unwrap().to_string();
-        assert!(why.contains("--distributed-tracing-address=a b: "), "{why}");
+        let reason = Collector::from_config(&bad).err().unwrap().to_string();
+        assert!(reason.contains("--distributed-tracing-address=a b: "), "{reason}");
     }
 }

@@ -1,21 +1,21 @@
 //! Starts a member's threads and sockets from a validated configuration, and shuts them down.
 
 use super::auth::Auth;
-use super::brake::Brake;
+use super::backpressure::Backpressure;
 use super::corruption::{self, Checker};
-use super::courtesy::{Calls, Seen};
+use super::throttle::{Activity, ActivityObserver};
 use super::disk::measured;
 use super::first_election::FirstElection;
-use super::heartbeats::Heartbeats;
-use super::meter::Meter;
+use super::heartbeats::HeartbeatMonitor;
+use super::stats::MetricsRecorder;
 use super::queue::queue;
-use super::{Clock, Shared, background, core, door::Door, hub, image, join, net, peers, post, readers::Readers, spawn};
-use super::{events, forward::Forwarder, log::Log, security::Credentials, spans::Collector};
+use super::{Clock, Shared, background, core, handler::Handler, hub, db_snapshot, join, net, peers, reply_batcher, readers::Readers, spawn};
+use super::{events, forward::Forwarder, wal_thread::WalHandle, security::Credentials, spans::Collector};
 use crate::config::{Config, Url, gates::Gate};
 use crossbeam_channel::bounded;
 use parking_lot::Mutex;
 use rpc::peer::Identity;
-use server::member::{Beginning, BootConfig, Choices, Verify};
+use server::member::{InitialCluster, BootConfig, Tuning, Verify};
 use server::{Fatal, Member};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,13 +28,13 @@ use tracing::{info, warn};
 /// Maximum number of requests queued for the core thread. Further requests fail with `too many requests`.
 pub(super) const INBOX_MAX: usize = 65_536;
 /// Bytes of unflushed changes that trigger a backend flush. Deletions may use four times as much memory.
-const CHECKPOINT_BYTES: usize = 2 << 20;
+const FLUSH_BYTES: usize = 2 << 20;
 /// Default maximum time before a change is flushed to the backend. The WAL keeps it durable until then.
-const CHECKPOINT_MS: u64 = 5_000;
+const FLUSH_INTERVAL_MS: u64 = 5_000;
 /// Default for [`Tuning::idle_flushes`]: enough for the entries written at startup followed by a short script.
-const IDLE_CHECKPOINTS: u64 = 16;
+const IDLE_FLUSHES: u64 = 16;
 /// Memory limit, in bytes, for changes that wait for a slow disk or a defragmentation. Beyond it, writes fail with `too many requests`.
-pub(super) const UNWRITTEN_BYTES: usize = 512 << 20;
+pub(super) const MAX_UNWRITTEN_BYTES: usize = 512 << 20;
 /// Size of the backend page cache in bytes. Only key reads fill it. A miss usually hits the kernel's page cache and costs a few microseconds.
 const PAGE_CACHE_BYTES: usize = 96 << 20;
 /// Bounds on the size of the list and single-key reader pools, which otherwise have one thread per CPU.
@@ -42,7 +42,7 @@ const READER_THREADS: std::ops::RangeInclusive<usize> = 2..=8;
 
 /// The reason for a clean shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum ExitReason {
     /// The process received SIGINT or SIGTERM. Holds the signal number.
     Signal(i32),
     /// The member was removed from the cluster.
@@ -53,31 +53,31 @@ pub enum End {
 ///
 /// # Errors
 /// The member failed to start or to stop cleanly, or a check enabled in `verify` failed.
-pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
+pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
     let clock = Clock::start();
     if config.memory_mlock {
         super::memory::lock()?;
     }
-    tell_of_sockets(config);
+    log_socket_options(config);
     let connections = net::connections_allowed()?;
     let credentials = Credentials::open(config)?;
     let connector = &credentials.connector;
-    let had_log = crate::config::has_log(config);
-    events::starting(config, had_log);
+    let had_wal = crate::config::has_wal(config);
+    events::starting(config, had_wal);
     let listeners = net::bind_all(config, &credentials)?;
     let peer_listeners = net::listen_to_peers(config)?;
-    let (beginning, remotes) = match net::close_connections_during(&peer_listeners, || join::start(config, connector))?
+    let (initial, remotes) = match net::close_connections_during(&peer_listeners, || join::resolve(config, connector))?
     {
-        Ok(start) => (Ok(start.beginning), start.remotes),
-        Err(why) => (Err(why), Vec::new()),
+        Ok(start) => (Ok(start.initial), start.remotes),
+        Err(reason) => (Err(reason), Vec::new()),
     };
-    let collector = Collector::of(config)?;
-    super::summary::log(config, had_log);
-    let boot = boot_config(config, beginning, clock)?;
+    let collector = Collector::from_config(config)?;
+    super::summary::log(config, had_wal);
+    let boot = boot_config(config, initial, clock)?;
     let booting = Instant::now();
     // Replaying the WAL can need more stack than the main thread has.
     let booted = spawn("boot", move || Member::boot(boot))?.join();
-    let (mut member, log, warnings) = booted.map_err(|_| Fatal::new("the boot thread panicked"))??;
+    let (mut member, wal, warnings) = booted.map_err(|_| Fatal::new("the boot thread panicked"))??;
     for warning in warnings {
         warn!("{warning}");
     }
@@ -89,15 +89,15 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
     events::booted(config, &member, booting.elapsed());
     let timeout = Duration::from_secs(5) + 2 * Duration::from_millis(config.election_timeout);
     let checker = Checker::new(identity, connector.clone(), timeout)?;
-    if config.enabled(Gate::InitialCorruptCheck) && had_log {
+    if config.enabled(Gate::InitialCorruptCheck) && had_wal {
         checker.check_before_start(member.applied())?;
     }
-    let mut early = Vec::new();
-    member.take_outputs(&mut early);
+    let mut boot_outputs = Vec::new();
+    member.take_outputs(&mut boot_outputs);
 
     let max_request_bytes = usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX);
     let snap_dir = config.data_path().join("member/snap");
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let shared = Arc::new(Shared {
         applied: Published::new(member.applied().clone()),
         leader: watch::Sender::new(member.leader() != 0),
@@ -108,14 +108,14 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
         started: Instant::now(),
         timeout,
         removed: AtomicBool::new(false),
-        at_rest: AtomicBool::new(false),
-        is_behind: AtomicBool::new(false),
-        calls: Calls::new(processors),
+        can_read_locally: AtomicBool::new(false),
+        flush_lagging: AtomicBool::new(false),
+        activity: Activity::new(cpus),
         auth: Auth::new(config, clock, timeout)?,
         auth_changed: watch::Sender::new(()),
-        images: image::Images::new(snap_dir.clone()),
+        db_snapshots: db_snapshot::DbSnapshots::new(snap_dir.clone()),
         credentials: credentials.clone(),
-        standing: Mutex::default(),
+        status: Mutex::default(),
         features: config.feature_gates.all().collect(),
         quota: config.quota_bytes(),
         slow_apply: config.warning_apply_duration,
@@ -126,7 +126,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
     let (inbox, messages) = queue(INBOX_MAX);
     let (jobs, job_queue) = bounded(2);
     let (feed, streams, hub_queue) = hub::channel();
-    let threads = processors.clamp(*READER_THREADS.start(), *READER_THREADS.end());
+    let threads = cpus.clamp(*READER_THREADS.start(), *READER_THREADS.end());
     let readers = Readers::start(threads, &shared).map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
     let hub_config = store::watch::Config {
         member_id: identity.0,
@@ -147,65 +147,65 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
         clock,
     );
     let spooler = shared.clone();
-    background("spooler".into(), move || image::run_spooler(&spooler))
+    background("spooler".into(), move || db_snapshot::run_spooler(&spooler))
         .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
     spawn("watch-hub", move || runner.run())?;
-    let (done, seen) = (inbox.clone(), shared.clone());
-    background("checkpointer".into(), move || core::checkpointer(&job_queue, &done, seen))
+    let (flusher_inbox, flusher_shared) = (inbox.clone(), shared.clone());
+    background("checkpointer".into(), move || core::run_flusher(&job_queue, &flusher_inbox, flusher_shared))
         .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
-    let (post, deliveries) = post::channels(net::threads());
+    let (replies, deliveries) = reply_batcher::channels(net::threads());
     let peer_identity =
-        Identity { member: identity.0, cluster: identity.1, urls: peers::texts(&config.initial_advertise_peer_urls) };
-    let heartbeats = Heartbeats::new(Duration::from_millis(config.heartbeat_interval));
-    let (peer_door, mut peers) =
+        Identity { member: identity.0, cluster: identity.1, urls: peers::url_strings(&config.initial_advertise_peer_urls) };
+    let heartbeats = HeartbeatMonitor::new(Duration::from_millis(config.heartbeat_interval));
+    let (peer_handler, mut peers) =
         peers::channel(inbox.clone(), shared.clone(), readers.clone(), peer_identity, snap_dir, heartbeats, &remotes);
-    let transport = net::serve_peers(config, &credentials, peer_listeners, Arc::new(peer_door))?;
+    let transport = net::serve_peers(config, &credentials, peer_listeners, Arc::new(peer_handler))?;
     for remote in remotes.iter().filter(|m| m.id != identity.0) {
         transport.add_remote(remote.id, &remote.peer_urls).map_err(Fatal::new)?;
     }
     peers.attach(transport.clone(), member.applied());
-    let mut log = Log::new(log);
+    let mut wal = WalHandle::new(wal);
     if member.has_peers() {
-        log.part(&inbox)?;
+        wal.spawn_thread(&inbox)?;
     }
     corruption::start(config, checker, &shared, &inbox)?;
     let core = core::Core {
         member,
-        log,
+        wal,
         peers,
         forwarder: Forwarder::start(shared.clone(), connector.clone(), timeout)?,
-        own: inbox.clone(),
+        inbox_sender: inbox.clone(),
         inbox: messages,
         shared: shared.clone(),
         readers: readers.clone(),
-        post,
+        replies,
         hub: feed,
-        checkpointer: jobs,
+        flush_jobs: jobs,
         clock,
-        meter: Meter::default(),
-        seen: Seen::default(),
-        nap: Duration::ZERO,
-        brake: Brake::new(),
-        ill_while_defragmenting: config.enabled(Gate::StopGRPCServiceOnDefrag),
+        recorder: MetricsRecorder::default(),
+        activity: ActivityObserver::default(),
+        compaction_sleep: Duration::ZERO,
+        backpressure: Backpressure::new(),
+        stop_grpc_on_defrag: config.enabled(Gate::StopGRPCServiceOnDefrag),
         first_election: FirstElection::new(config.initial_election_tick_advance, clock.now_ms()),
-        hand_over_ms: config.election_timeout,
+        transfer_timeout_ms: config.election_timeout,
         verify,
     };
     events::serving(config, identity.0);
-    let core = spawn("core", move || core.run(early))?;
+    let core = spawn("core", move || core.run(boot_outputs))?;
 
-    let door = |home| Door {
+    let handler = |worker| Handler {
         inbox: inbox.clone(),
-        bell: Arc::default(),
+        waker: Arc::default(),
         streams: streams.clone(),
         readers: readers.clone(),
         shared: shared.clone(),
         transport: transport.clone(),
         identity,
-        home,
+        worker,
     };
     let spans = collector.as_ref().map(Collector::spans);
-    let signal = net::serve(config, listeners, connections, door, (deliveries, spans))?;
+    let signal = net::serve(config, listeners, connections, handler, (deliveries, spans))?;
     drop(collector);
     // The core may be gone already; then there is nothing left to stop.
     drop(inbox.send(core::Message::Stop));
@@ -213,10 +213,10 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
     let sockets = config.listen_peer_urls.iter().filter_map(Url::socket_path);
     sockets.for_each(|path| net::remove_socket(path.as_ref()));
     events::closed(config);
-    Ok(if shared.removed.load(Ordering::Acquire) { End::Removed } else { End::Signal(signal) })
+    Ok(if shared.removed.load(Ordering::Acquire) { ExitReason::Removed } else { ExitReason::Signal(signal) })
 }
 
-fn tell_of_sockets(config: &Config) {
+fn log_socket_options(config: &Config) {
     if config.socket_reuse_address || config.socket_reuse_port {
         info!(
             "reuse-address" = config.socket_reuse_address,
@@ -226,7 +226,7 @@ fn tell_of_sockets(config: &Config) {
     }
 }
 
-fn boot_config(config: &Config, initial: Result<Beginning, String>, clock: Clock) -> Result<BootConfig, Fatal> {
+fn boot_config(config: &Config, initial: Result<InitialCluster, String>, clock: Clock) -> Result<BootConfig, Fatal> {
     let data_dir = config.data_path();
     let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let wall_ms = millis(wall.map_err(|e| Fatal::new(format!("the system clock is set before 1970: {e}")))?);
@@ -273,37 +273,37 @@ fn boot_config(config: &Config, initial: Result<Beginning, String>, clock: Clock
             compaction_sleep_ms: millis(config.compaction_sleep()),
             strict_reconfig_check: config.strict_reconfig_check,
             lease_checkpoint_ms: config.enabled(Gate::LeaseCheckpoint).then_some(store::lessor::CHECKPOINT_MS),
-            choices: choices(config),
-            checkpoint_bytes: CHECKPOINT_BYTES,
-            checkpoint_ms: checkpoint_ms(config),
-            unwritten_bytes: UNWRITTEN_BYTES,
+            tuning: tuning(config),
+            flush_bytes: FLUSH_BYTES,
+            flush_interval_ms: flush_interval_ms(config),
+            max_unwritten_bytes: MAX_UNWRITTEN_BYTES,
         },
         initial,
-        force_new_cluster: config.force_new_cluster.then(|| peers::texts(&config.initial_advertise_peer_urls)),
+        force_new_cluster: config.force_new_cluster.then(|| peers::url_strings(&config.initial_advertise_peer_urls)),
         now_ms: clock.now_ms(),
         wall_ms,
     })
 }
 
-fn choices(config: &Config) -> Choices {
+fn tuning(config: &Config) -> Tuning {
     let megabytes = config.bootstrap_defrag_threshold_megabytes;
     let default_batching = config.backend_batch_interval.is_zero() && config.backend_batch_limit <= 0;
-    Choices {
-        idle_checkpoints: if default_batching { IDLE_CHECKPOINTS } else { 0 },
+    Tuning {
+        idle_flushes: if default_batching { IDLE_FLUSHES } else { 0 },
         priority_request: config.enabled(Gate::PriorityRequest),
-        fast_lease_keep_alive: config.asked(Gate::FastLeaseKeepAlive),
+        fast_lease_keep_alive: config.explicitly_enabled(Gate::FastLeaseKeepAlive),
         downgrade_check_ms: millis(config.downgrade_check_time),
-        checkpoint_entries: u64::try_from(config.backend_batch_limit).ok().filter(|entries| *entries > 0),
+        flush_entries: u64::try_from(config.backend_batch_limit).ok().filter(|entries| *entries > 0),
         drop_v2_data: config.drops_v2_data(),
-        defragment_from: (megabytes > 0).then(|| megabytes.saturating_mul(1 << 20)),
-        ..Choices::default()
+        defrag_threshold_bytes: (megabytes > 0).then(|| megabytes.saturating_mul(1 << 20)),
+        ..Tuning::default()
     }
 }
 
 /// Returns the backend flush interval: `--backend-batch-interval` with a minimum of 1 ms, or the default if it is unset.
-fn checkpoint_ms(config: &Config) -> u64 {
+fn flush_interval_ms(config: &Config) -> u64 {
     match config.backend_batch_interval {
-        Duration::ZERO => CHECKPOINT_MS,
+        Duration::ZERO => FLUSH_INTERVAL_MS,
         interval => millis(interval).max(1),
     }
 }
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_compacted_at_least_as_often_as_snapshots_are_written() {
+    fn raft_log_is_compacted_at_least_once_per_snapshot() {
         assert_eq!(booted("").member.release_entries, 100);
         assert_eq!(booted("snapshot-count: 10\n").member.release_entries, 10);
     }
@@ -335,10 +335,10 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_what_the_settings_say() {
+    fn boot_config_follows_settings() {
         let default = booted("");
-        assert_eq!(default.member.choices, Choices { idle_checkpoints: IDLE_CHECKPOINTS, ..Choices::default() });
-        assert_eq!((default.member.checkpoint_ms, default.wal_dir), (CHECKPOINT_MS, None));
+        assert_eq!(default.member.tuning, Tuning { idle_flushes: IDLE_FLUSHES, ..Tuning::default() });
+        assert_eq!((default.member.flush_interval_ms, default.wal_dir), (FLUSH_INTERVAL_MS, None));
         let boot = booted(
             "name: m1\ndata-dir: data\nwal-dir: log\nsnapshot-count: 11\nsnapshot-catchup-entries: 12\nmax-snapshots: 13\n\
              max-wals: 14\nmax-request-bytes: 15\nmax-txn-ops: 16\nquota-backend-bytes: 17\nheartbeat-interval: 18\n\
@@ -360,18 +360,18 @@ mod tests {
         assert_eq!((member.compaction_batch, member.compaction_sleep_ms), (20, 21));
         assert_eq!((member.strict_reconfig_check, boot.store.max_learners), (false, 22));
         assert_eq!((boot.store.quota_bytes, boot.store.lease_checkpoint_persist), (17, true));
-        assert_eq!((member.lease_checkpoint_ms, member.checkpoint_ms), (Some(300_000), 24));
+        assert_eq!((member.lease_checkpoint_ms, member.flush_interval_ms), (Some(300_000), 24));
         assert_eq!(member.auto_compaction, Some(server::Policy::Revision { retention: 27 }));
         assert_eq!(member.client_urls, ["http://a:1"]);
         assert!(boot.force_new_cluster.is_some() && default.force_new_cluster.is_none());
-        let choices = Choices {
+        let tuning = Tuning {
             priority_request: true,
             fast_lease_keep_alive: true,
             downgrade_check_ms: 25,
-            checkpoint_entries: Some(23),
-            defragment_from: Some(26 << 20),
-            ..Choices::default()
+            flush_entries: Some(23),
+            defrag_threshold_bytes: Some(26 << 20),
+            ..Tuning::default()
         };
-        assert_eq!(member.choices, choices);
+        assert_eq!(member.tuning, tuning);
     }
 }

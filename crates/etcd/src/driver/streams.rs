@@ -7,18 +7,18 @@
 use super::Shared;
 use super::core::die;
 use super::events::SnapshotSave;
-use super::image::{Outgoing, ReadError};
+use super::db_snapshot::{OutgoingSnapshot, ReadError};
 use super::readers::Readers;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::{TryFutureExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
-use rpc::{Owner, Pieces, StreamStep, Unsent, metrics};
-use server::{Fatal, Request, Who, access};
+use rpc::{Owner, ChunkStream, StreamStep, Unsent, metrics};
+use server::{Fatal, Request, Principal, access};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Instant;
-use store::{Applied, Pace, RangeStream};
+use store::{Applied, YieldHook, RangeStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
@@ -34,19 +34,19 @@ const SNAPSHOT_STEP_BYTES: usize = 8 * SNAPSHOT_MESSAGE_BYTES;
 pub fn range(
     shared: Arc<Shared>,
     readers: Readers,
-    admitted: oneshot::Receiver<Result<Who, api::Error>>,
+    admitted: oneshot::Receiver<Result<Principal, api::Error>>,
     request: pb::RangeRequest,
     owner: Owner,
-) -> Pieces<pb::RangeStreamResponse> {
+) -> ChunkStream<pb::RangeStreamResponse> {
     let start = async move {
-        let who = admitted.await.unwrap_or(Err(api::Error::Stopped))?;
+        let principal = admitted.await.unwrap_or(Err(api::Error::Stopped))?;
         let applied = shared.applied.load();
         let mut cursor = applied.range_stream(&request, shared.max_request_bytes).map_err(client_error)?;
         let request = Request::Range(request);
-        access::check_read(&who, &request, &applied)?;
+        access::check_read(&principal, &request, &applied)?;
         failpoint::point!("beforeRangeStreamChunk");
-        let first = cursor.quick_chunk(&applied).transpose().map_err(client_error)?;
-        let rest = (!cursor.is_done()).then(|| RangeReader { shared, who: who.long_lived(), request, cursor, owner });
+        let first = cursor.try_next_chunk_inline(&applied).transpose().map_err(client_error)?;
+        let rest = (!cursor.is_done()).then(|| RangeReader { shared, principal: principal.long_lived(), request, cursor, owner });
         let rest = stream::try_unfold((readers, rest, None), |(readers, reader, unsent)| async move {
             // The transport has taken the chunks of the previous step.
             drop::<Option<Unsent>>(unsent);
@@ -66,7 +66,7 @@ pub fn range(
 /// The part of a RangeStream that is still to be read.
 struct RangeReader {
     shared: Arc<Shared>,
-    who: Who,
+    principal: Principal,
     /// The original request, for permission checks.
     request: Request,
     cursor: RangeStream,
@@ -79,20 +79,20 @@ impl RangeReader {
         readers: Readers,
     ) -> Result<(Vec<pb::RangeResponse>, Option<RangeReader>, Unsent), api::Error> {
         let permit = StreamStep::acquire(&self.owner).await;
-        let (chunks, reader) = readers.range_step(move |pace| self.step(pace)).await?;
+        let (chunks, reader) = readers.range_step(move |yield_hook| self.step(yield_hook)).await?;
         let unsent = permit.finish(chunks.iter().map(pb::RangeResponse::encoded_len).sum());
         Ok((chunks, reader, unsent))
     }
 
     /// Reads the next chunks, and returns the reader too unless they were the last.
-    fn step(mut self, pace: Pace<'_>) -> Result<(Vec<pb::RangeResponse>, Option<RangeReader>), api::Error> {
+    fn step(mut self, yield_hook: YieldHook<'_>) -> Result<(Vec<pb::RangeResponse>, Option<RangeReader>), api::Error> {
         let (mut chunks, mut bytes) = (Vec::new(), 0);
         while bytes < RANGE_STEP_BYTES && !self.cursor.is_done() {
             failpoint::point!("beforeRangeStreamChunk");
             let applied = self.shared.applied.load_full();
-            access::check_read(&self.who, &self.request, &applied)?;
-            let chunk = self.cursor.next_chunk(&applied, pace).map_err(client_error)?;
-            applied.let_go(pace);
+            access::check_read(&self.principal, &self.request, &applied)?;
+            let chunk = self.cursor.next_chunk(&applied, yield_hook).map_err(client_error)?;
+            applied.drop_throttled(yield_hook);
             bytes += chunk.as_ref().map_or(0, pb::RangeResponse::encoded_len);
             chunks.extend(chunk);
         }
@@ -113,15 +113,15 @@ fn client_error(error: store::Error) -> api::Error {
 pub fn snapshot(
     shared: Arc<Shared>,
     readers: Readers,
-    opened: impl Future<Output = Result<(Who, Outgoing, String), api::Error>> + Send + 'static,
-) -> Pieces<pb::SnapshotResponse> {
-    let steps = opened.map_ok(|(who, image, version)| {
-        let (who, digest, started) = (who.long_lived(), Sha256::new(), Instant::now());
-        let log = SnapshotSave::start(image.size(), &version);
-        let reader = SnapshotReader { shared, who, image, version, digest, sent: 0, started, log };
+    opened: impl Future<Output = Result<(Principal, OutgoingSnapshot, String), api::Error>> + Send + 'static,
+) -> ChunkStream<pb::SnapshotResponse> {
+    let steps = opened.map_ok(|(principal, db_snapshot, version)| {
+        let (principal, digest, started) = (principal.long_lived(), Sha256::new(), Instant::now());
+        let log = SnapshotSave::start(db_snapshot.size(), &version);
+        let reader = SnapshotReader { shared, principal, db_snapshot, version, digest, sent: 0, started, log };
         stream::try_unfold((readers, Some(reader)), |(readers, reader)| async move {
             let Some(reader) = reader else { return Ok(None) };
-            let (messages, reader) = readers.snapshot_step(move |pace| reader.step(pace)).await?;
+            let (messages, reader) = readers.snapshot_step(move |yield_hook| reader.step(yield_hook)).await?;
             Ok(Some((stream::iter(messages.into_iter().map(Ok)), (readers, reader))))
         })
     });
@@ -131,8 +131,8 @@ pub fn snapshot(
 /// The part of a Snapshot stream that is still to be read.
 struct SnapshotReader {
     shared: Arc<Shared>,
-    who: Who,
-    image: Outgoing,
+    principal: Principal,
+    db_snapshot: OutgoingSnapshot,
     version: String,
     digest: Sha256,
     /// Bytes read so far.
@@ -143,11 +143,11 @@ struct SnapshotReader {
 
 impl SnapshotReader {
     /// Reads the next messages, and returns the reader too unless they were the last.
-    fn step(mut self, pace: Pace<'_>) -> Result<(Vec<pb::SnapshotResponse>, Option<SnapshotReader>), api::Error> {
+    fn step(mut self, yield_hook: YieldHook<'_>) -> Result<(Vec<pb::SnapshotResponse>, Option<SnapshotReader>), api::Error> {
         self.check_access(&self.shared.applied.load())?;
-        let total = self.image.size();
+        let total = self.db_snapshot.size();
         let mut buffer = vec![0; (total - self.sent).min(SNAPSHOT_STEP_BYTES as u64) as usize];
-        self.image.read(self.sent, &mut buffer).map_err(|error| match error {
+        self.db_snapshot.read(self.sent, &mut buffer).map_err(|error| match error {
             ReadError::Aborted => api::Error::Coded(api::Code::Unavailable, error.to_string().into()),
             ReadError::Disk(e) => client_error(e),
         })?;
@@ -159,7 +159,7 @@ impl SnapshotReader {
         while !buffer.is_empty() {
             let blob = buffer.split_to(buffer.len().min(SNAPSHOT_MESSAGE_BYTES));
             self.digest.update(&blob);
-            pace(blob.len());
+            yield_hook(blob.len());
             self.sent += blob.len() as u64;
             messages.push(message(blob, total - self.sent));
         }
@@ -173,6 +173,6 @@ impl SnapshotReader {
     }
 
     fn check_access(&self, applied: &Applied) -> Result<(), api::Error> {
-        applied.auth().check_admin(&self.who.claim(applied.auth())?)
+        applied.auth().check_admin(&self.principal.claim(applied.auth())?)
     }
 }

@@ -1,6 +1,6 @@
 //! Logs a `trace` line with per-step timings for each KV request that takes over 100 ms. As in Go etcd's `traceutil`, only steps that took a significant share of the time are listed.
 
-use crate::logging::{self, Level, Note};
+use crate::logging::{self, Level, LogRecord};
 use serde_json::Value;
 use server::{Request, Response};
 use std::fmt::Write as _;
@@ -8,20 +8,20 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// Requests that take longer than this are traced (etcd `traceThreshold`).
-const LONG: Duration = Duration::from_millis(100);
-const AGREEMENT: &str = "agreement among raft nodes before linearized reading";
+const TRACE_THRESHOLD: Duration = Duration::from_millis(100);
+const READ_INDEX_STEP: &str = "agreement among raft nodes before linearized reading";
 
 /// Counter that assigns trace IDs.
-static COUNT: AtomicU32 = AtomicU32::new(0);
+static NEXT_TRACE_ID: AtomicU32 = AtomicU32::new(0);
 
-fn is_told(asked: Instant, ended: Instant) -> bool {
-    ended.saturating_duration_since(asked) > LONG && logging::enabled(Level::Info)
+fn should_trace(received: Instant, ended: Instant) -> bool {
+    ended.saturating_duration_since(received) > TRACE_THRESHOLD && logging::enabled(Level::Info)
 }
 
 /// Logs a trace if a read was slow. `received` is when the request arrived, and `started` is when its execution began.
-pub fn read(request: &Request, response: Option<&Response>, asked: Instant, begun: Instant) {
+pub fn log_read(request: &Request, response: Option<&Response>, received: Instant, started: Instant) {
     let ended = Instant::now();
-    if !is_told(asked, ended) {
+    if !should_trace(received, ended) {
         return;
     }
     let (operation, is_serializable, mut detail) = match request {
@@ -43,13 +43,13 @@ pub fn read(request: &Request, response: Option<&Response>, asked: Instant, begu
         let _ = write!(detail, "response_count:{pairs}; ");
     }
     detail += &response.map_or_else(String::new, revision);
-    let first = if is_serializable { "waiting for a thread" } else { AGREEMENT };
-    tell(operation, &detail, asked, &[(first, begun), ("range keys", ended)]);
+    let first = if is_serializable { "waiting for a thread" } else { READ_INDEX_STEP };
+    log_trace(operation, &detail, received, &[(first, started), ("range keys", ended)]);
 }
 
 /// Logs a trace if a write was slow.
-pub fn written(response: &Response, asked: Instant, ended: Instant) {
-    if !is_told(asked, ended) {
+pub fn log_write(response: &Response, received: Instant, ended: Instant) {
+    if !should_trace(received, ended) {
         return;
     }
     let operation = match response {
@@ -59,7 +59,7 @@ pub fn written(response: &Response, asked: Instant, ended: Instant) {
         Response::Compact(_) => "compact",
         _ => return,
     };
-    tell(operation, &revision(response), asked, &[("process raft request", ended)]);
+    log_trace(operation, &revision(response), received, &[("process raft request", ended)]);
 }
 
 fn revision(response: &Response) -> String {
@@ -76,9 +76,9 @@ fn revision(response: &Response) -> String {
 }
 
 /// Formats the steps that took more than an equal share of `TRACE_THRESHOLD`. Each step is given as its name and end time.
-fn long_steps(begun: Instant, steps: &[(&str, Instant)]) -> Vec<String> {
-    let share = LONG / u32::try_from(steps.len() + 1).unwrap_or(u32::MAX);
-    let mut before = begun;
+fn long_steps(started: Instant, steps: &[(&str, Instant)]) -> Vec<String> {
+    let share = TRACE_THRESHOLD / u32::try_from(steps.len() + 1).unwrap_or(u32::MAX);
+    let mut before = started;
     let mut long = Vec::new();
     for (name, until) in steps {
         let took = until.saturating_duration_since(std::mem::replace(&mut before, *until));
@@ -89,17 +89,17 @@ fn long_steps(begun: Instant, steps: &[(&str, Instant)]) -> Vec<String> {
     long
 }
 
-fn tell(operation: &str, detail: &str, begun: Instant, steps: &[(&str, Instant)]) {
-    let (now, took) = (jiff::Zoned::now(), begun.elapsed());
+fn log_trace(operation: &str, detail: &str, started: Instant, steps: &[(&str, Instant)]) {
+    let (now, took) = (jiff::Zoned::now(), started.elapsed());
     let start = now.saturating_sub(jiff::SignedDuration::try_from(took).unwrap_or_default());
-    let steps = long_steps(begun, steps);
-    Note::new(Level::Info, "trace")
-        .with("trace_id", COUNT.fetch_add(1, Ordering::Relaxed))
-        .text("operation", operation)
-        .text("detail", &format!("{{{detail}}}"))
-        .text("duration", &go::format_duration(took))
-        .text("start", &logging::timestamp(&start))
-        .text("end", &logging::timestamp(&now))
+    let steps = long_steps(started, steps);
+    LogRecord::new(Level::Info, "trace")
+        .with("trace_id", NEXT_TRACE_ID.fetch_add(1, Ordering::Relaxed))
+        .with_str("operation", operation)
+        .with_str("detail", &format!("{{{detail}}}"))
+        .with_str("duration", &go::format_duration(took))
+        .with_str("start", &logging::timestamp(&start))
+        .with_str("end", &logging::timestamp(&now))
         .with("step_count", steps.len())
         .with("steps", Value::from(steps))
         .log();
@@ -110,10 +110,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_told_that_had_a_good_part() {
-        let begun = Instant::now();
-        let after = |ms| begun + Duration::from_millis(ms);
+    fn only_significant_steps_are_listed() {
+        let started = Instant::now();
+        let after = |ms| started + Duration::from_millis(ms);
         let steps = [("first", after(120)), ("short", after(130)), ("last", after(200))];
-        assert_eq!(long_steps(begun, &steps), ["'first'  (duration: 120ms)", "'last'  (duration: 70ms)"]);
+        assert_eq!(long_steps(started, &steps), ["'first'  (duration: 120ms)", "'last'  (duration: 70ms)"]);
     }
 }

@@ -14,19 +14,19 @@ const BUFFER_BYTES: usize = 32 << 10;
 /// Number of file descriptors reserved for uses other than proxied connections.
 const RESERVED_DESCRIPTORS: u64 = 32;
 /// Delay before retrying a failed `accept`.
-const ACCEPT_BREATH: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Idle time before the first TCP keepalive probe, and the interval between probes (Go's defaults).
-const PROBE_AFTER: Duration = Duration::from_secs(15);
-const PROBES: u32 = 9;
+const KEEPALIVE_PERIOD: Duration = Duration::from_secs(15);
+const KEEPALIVE_PROBES: u32 = 9;
 
 /// Accepts and forwards connections forever. Connections beyond the file descriptor limit wait in the listen backlog.
 ///
 /// # Errors
 /// Fails if the file descriptor limit is too low for a single connection.
 pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), Exit> {
-    let allowed = connections_allowed();
+    let allowed = max_connections();
     if allowed == 0 {
-        cobra::tell("file descriptor limit of the gateway is too low; please set it higher (see ulimit -n)");
+        cobra::eprint_line("file descriptor limit of the gateway is too low; please set it higher (see ulimit -n)");
         return Err(Exit::code(1));
     }
     let slots = Arc::new(Semaphore::new(allowed));
@@ -37,8 +37,8 @@ pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), 
                 Ok((client, _)) => break client,
                 Err(e) => {
                     // The process is out of file descriptors, or the client already disconnected. Back off and retry.
-                    tracing::warn!(error = %go::os_text(&e), "failed to accept a client connection");
-                    tokio::time::sleep(ACCEPT_BREATH).await;
+                    tracing::warn!(error = %go::format_os_error(&e), "failed to accept a client connection");
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
         };
@@ -51,7 +51,7 @@ pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), 
 }
 
 /// Raises the file descriptor limit and returns the maximum number of connections, each of which uses two descriptors.
-fn connections_allowed() -> usize {
+fn max_connections() -> usize {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(e) = setrlimit(Resource::Nofile, raised) {
@@ -66,21 +66,21 @@ fn connections_allowed() -> usize {
 async fn forward(mut client: TcpStream, remotes: &Remotes) {
     let Some(mut member) = remotes.connect().await else { return };
     for stream in [&client, &member] {
-        if let Err(e) = prepare(stream) {
+        if let Err(e) = set_socket_options(stream) {
             tracing::debug!(error = %e, "failed to set TCP socket options");
         }
     }
     let copied = tokio::io::copy_bidirectional_with_sizes(&mut client, &mut member, BUFFER_BYTES, BUFFER_BYTES).await;
     if let Err(e) = copied {
-        tracing::debug!(error = %go::os_text(&e), "proxied connection failed");
+        tracing::debug!(error = %go::format_os_error(&e), "proxied connection failed");
     }
 }
 
-fn prepare(stream: &TcpStream) -> std::io::Result<()> {
+fn set_socket_options(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
-    sockopt::set_tcp_keepintvl(stream, PROBE_AFTER)?;
-    sockopt::set_tcp_keepcnt(stream, PROBES)?;
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_PERIOD)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_PERIOD)?;
+    sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?;
     Ok(())
 }

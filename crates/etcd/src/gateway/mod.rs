@@ -9,10 +9,10 @@
 mod forward;
 mod remotes;
 
-use crate::addresses::{join_host_port, listen_text, look_up, split_host_port, without_scheme};
-use crate::discover::{self, Wanted};
+use crate::addresses::{join_host_port, format_listen_error, lookup_host, split_host_port, without_scheme};
+use crate::discover::{self, SrvConfig};
 use crate::listen::listen;
-use crate::logging::{self, Level, Note, Settings};
+use crate::logging::{self, Level, LogRecord, Settings};
 use crate::systemd;
 use client::dns::{Record, Resolver};
 use cobra::{Call, Command, Exit, Flag, Kind};
@@ -54,80 +54,80 @@ const FLAGS: &[Flag] = &[
 ];
 
 fn start(call: &mut Call) -> Result<(), Exit> {
-    logging::start(&Settings::default()).map_err(told)?;
-    Note::new(Level::Info, "Running: ").with("args", rpc::command_line()).log();
+    logging::init(&Settings::default()).map_err(fail)?;
+    LogRecord::new(Level::Info, "Running: ").with("args", rpc::command_line()).log();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|e| told(format!("failed to start the async runtime: {e}")))?;
+    let runtime = runtime.map_err(|e| fail(format!("failed to start the async runtime: {e}")))?;
     runtime.block_on(serve(call))
 }
 
 /// Prints `text` to stderr and returns exit code 1.
-fn told(text: String) -> Exit {
-    cobra::tell(text);
+fn fail(text: String) -> Exit {
+    cobra::eprint_line(text);
     Exit::code(1)
 }
 
 /// Prints `text` to stdout, where Go etcd's gateway reports flag errors, and returns exit code 1.
-fn said(text: &str) -> Exit {
+fn fail_on_stdout(text: &str) -> Exit {
     cobra::print(text).err().unwrap_or(Exit::code(1))
 }
 
 async fn serve(call: &mut Call) -> Result<(), Exit> {
-    let given = &call.given;
-    let wanted = Wanted {
-        domain: given.text("discovery-srv").to_owned(),
-        service: given.text("discovery-srv-name").to_owned(),
-        insecure: given.is_true("insecure-discovery"),
-        trusted_ca: given.text("trusted-ca-file").to_owned(),
+    let flags = &call.parsed;
+    let srv_config = SrvConfig {
+        domain: flags.text("discovery-srv").to_owned(),
+        service: flags.text("discovery-srv-name").to_owned(),
+        insecure: flags.is_true("insecure-discovery"),
+        trusted_ca: flags.text("trusted-ca-file").to_owned(),
     };
-    let found = discover::endpoints(&wanted, &Resolver::system()).await.map_err(told)?;
+    let found = discover::endpoints(&srv_config, &Resolver::system()).await.map_err(fail)?;
     let records = match found.is_empty() {
-        true => given_records(given.list("endpoints"))?,
+        true => static_records(flags.list("endpoints"))?,
         false => found.into_iter().map(|found| found.record).collect(),
     };
-    let listen = given.text("listen-addr").to_owned();
+    let listen = flags.text("listen-addr").to_owned();
     check_no_loop(&listen, &records)?;
     if records.is_empty() {
-        return Err(said("no endpoints found\n"));
+        return Err(fail_on_stdout("no endpoints found\n"));
     }
     let listener = listen_at(&listen).await?;
-    let delay = u64::try_from(given.nanoseconds("retry-delay")).ok().filter(|delay| *delay > 0);
+    let delay = u64::try_from(flags.nanoseconds("retry-delay")).ok().filter(|delay| *delay > 0);
     let remotes = Arc::new(Remotes::new(records, delay.map_or(RETRY_DELAY, Duration::from_nanos)));
     systemd::notify_init();
-    Note::new(Level::Info, "ready to proxy client requests").with("endpoints", remotes.addresses()).log();
+    LogRecord::new(Level::Info, "ready to proxy client requests").with("endpoints", remotes.addresses()).log();
     tokio::spawn(remotes.clone().monitor());
     forward::accept(listener, remotes).await
 }
 
 /// Converts `--endpoints` to SRV records of equal priority and weight.
-fn given_records(endpoints: &[String]) -> Result<Vec<Record>, Exit> {
+fn static_records(endpoints: &[String]) -> Result<Vec<Record>, Exit> {
     let record = |endpoint: &String| {
         let endpoint = without_scheme(endpoint);
         let (host, port) = split_host_port(&endpoint)?;
         // As in Go, the gateway still serves the other endpoints.
         let port = port.parse().unwrap_or_else(|_| {
-            Note::new(Level::Warn, "endpoint has an invalid port and cannot be reached")
-                .text("address", &endpoint)
+            LogRecord::new(Level::Warn, "endpoint has an invalid port and cannot be reached")
+                .with_str("address", &endpoint)
                 .log();
             0
         });
         Some(Record { target: host.to_owned(), port, priority: 0, weight: 0 })
     };
-    let failed = |endpoint: &String| said(&format!("error parsing endpoint {}", go::quote(without_scheme(endpoint))));
+    let failed = |endpoint: &String| fail_on_stdout(&format!("error parsing endpoint {}", go::quote(without_scheme(endpoint))));
     endpoints.iter().map(|endpoint| record(endpoint).ok_or_else(|| failed(endpoint))).collect()
 }
 
 /// Rejects endpoints that resolve to the listen address, because the gateway would connect to itself until it runs out of file descriptors.
 fn check_no_loop(listen: &str, records: &[Record]) -> Result<(), Exit> {
     let (host, port) =
-        split_host_port(listen).ok_or_else(|| said(&format!("failed to validate listen address: {listen}\n")))?;
-    let own = look_up(host).map_err(|_| said(&format!("failed to resolve listen host: {host}\n")))?;
+        split_host_port(listen).ok_or_else(|| fail_on_stdout(&format!("failed to validate listen address: {listen}\n")))?;
+    let listen_ips = lookup_host(host).map_err(|_| fail_on_stdout(&format!("failed to resolve listen host: {host}\n")))?;
     for record in records {
         let target = &record.target;
-        let addresses = look_up(target).map_err(|_| said(&format!("failed to resolve endpoint host: {target}\n")))?;
+        let addresses = lookup_host(target).map_err(|_| fail_on_stdout(&format!("failed to resolve endpoint host: {target}\n")))?;
         let same_port = port.parse() == Ok(record.port);
-        if let Some(address) = addresses.iter().find(|address| same_port && own.contains(address)) {
-            return Err(said(&format!(
+        if let Some(address) = addresses.iter().find(|address| same_port && listen_ips.contains(address)) {
+            return Err(fail_on_stdout(&format!(
                 "SRV or endpoint ({target}:{port}->{address}:{port}) should not resolve to the gateway listen addr \
                  ({listen})\n"
             )));
@@ -138,6 +138,6 @@ fn check_no_loop(listen: &str, records: &[Record]) -> Result<(), Exit> {
 
 async fn listen_at(address: &str) -> Result<TcpListener, Exit> {
     let (host, port) = split_host_port(address).unwrap_or_default();
-    let port: u16 = port.parse().map_err(|_| told(format!("listen tcp: lookup tcp/{port}: unknown port")))?;
-    listen(host, port).await.map_err(|e| told(listen_text(&join_host_port(host, port), &e)))
+    let port: u16 = port.parse().map_err(|_| fail(format!("listen tcp: lookup tcp/{port}: unknown port")))?;
+    listen(host, port).await.map_err(|e| fail(format_listen_error(&join_host_port(host, port), &e)))
 }

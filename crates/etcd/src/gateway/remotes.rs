@@ -1,7 +1,7 @@
 //! Endpoint selection for the gateway, with temporary deactivation of unreachable endpoints.
 
-use crate::addresses::{dial_text, join_host_port};
-use crate::logging::{Level, Note};
+use crate::addresses::{format_dial_error, join_host_port};
+use crate::logging::{Level, LogRecord};
 use client::dns::Record;
 use parking_lot::Mutex;
 use std::io;
@@ -17,7 +17,7 @@ const UNWEIGHTED_ONE_IN: u32 = 100;
 /// The gateway's endpoints and whether each is active.
 #[derive(Debug)]
 pub struct Remotes {
-    all: Vec<Record>,
+    records: Vec<Record>,
     state: Mutex<State>,
     /// Interval between attempts to reconnect to an inactive endpoint.
     interval: Duration,
@@ -32,64 +32,64 @@ struct State {
 
 impl Remotes {
     /// Creates the set with all endpoints active.
-    pub fn new(all: Vec<Record>, interval: Duration) -> Remotes {
-        let state = Mutex::new(State { inactive: vec![false; all.len()], picked: 0 });
-        Remotes { all, state, interval }
+    pub fn new(records: Vec<Record>, interval: Duration) -> Remotes {
+        let state = Mutex::new(State { inactive: vec![false; records.len()], picked: 0 });
+        Remotes { records, state, interval }
     }
 
     /// Returns the `host:port` of each endpoint.
     pub fn addresses(&self) -> Vec<String> {
-        (0..self.all.len()).map(|at| self.address(at)).collect()
+        (0..self.records.len()).map(|index| self.address(index)).collect()
     }
 
-    fn address(&self, at: usize) -> String {
-        join_host_port(&self.all[at].target, self.all[at].port)
+    fn address(&self, index: usize) -> String {
+        join_host_port(&self.records[index].target, self.records[index].port)
     }
 
     /// Connects to an active endpoint, deactivating those that fail. Returns `None` if none is left.
     pub async fn connect(&self) -> Option<TcpStream> {
-        while let Some(at) = self.pick(random) {
-            match self.dial(at).await {
+        while let Some(index) = self.pick(random) {
+            match self.dial(index).await {
                 Ok(stream) => return Some(stream),
                 Err(e) => {
-                    self.state.lock().inactive[at] = true;
-                    self.note(Level::Warn, "deactivated endpoint", at, &e).log();
+                    self.state.lock().inactive[index] = true;
+                    self.dial_failure_record(Level::Warn, "deactivated endpoint", index, &e).log();
                 }
             }
         }
         None
     }
 
-    async fn dial(&self, at: usize) -> io::Result<TcpStream> {
-        let Record { target, port, .. } = &self.all[at];
-        let dialled = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect((go::resolvable(target), *port))).await;
-        dialled.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    async fn dial(&self, index: usize) -> io::Result<TcpStream> {
+        let Record { target, port, .. } = &self.records[index];
+        let result = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect((go::resolvable(target), *port))).await;
+        result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    fn note(&self, level: Level, text: &str, at: usize, e: &io::Error) -> Note {
-        let address = self.address(at);
-        Note::new(level, text)
-            .text("address", &address)
-            .text("interval", &go::format_duration(self.interval))
-            .text("error", &dial_text(&address, e))
+    fn dial_failure_record(&self, level: Level, text: &str, index: usize, e: &io::Error) -> LogRecord {
+        let address = self.address(index);
+        LogRecord::new(level, text)
+            .with_str("address", &address)
+            .with_str("interval", &go::format_duration(self.interval))
+            .with_str("error", &format_dial_error(&address, e))
     }
 
     /// Picks one of the active endpoints with the best priority: by weight if any has one, otherwise round-robin.
     fn pick(&self, random: impl Fn(u32) -> u32) -> Option<usize> {
         let mut state = self.state.lock();
-        let active = || (0..self.all.len()).filter(|at| !state.inactive[*at]);
-        let best = active().map(|at| self.all[at].priority).min()?;
+        let active = || (0..self.records.len()).filter(|index| !state.inactive[*index]);
+        let best = active().map(|index| self.records[index].priority).min()?;
         let (unweighted, weighted): (Vec<usize>, Vec<usize>) =
-            active().filter(|at| self.all[*at].priority == best).partition(|at| self.all[*at].weight == 0);
+            active().filter(|index| self.records[*index].priority == best).partition(|index| self.records[*index].weight == 0);
         if weighted.is_empty() || (!unweighted.is_empty() && random(UNWEIGHTED_ONE_IN) == 0) {
             state.picked = state.picked.wrapping_add(1);
             return Some(unweighted[(state.picked - 1) % unweighted.len()]);
         }
-        let total = weighted.iter().map(|at| u32::from(self.all[*at].weight)).sum();
+        let total = weighted.iter().map(|index| u32::from(self.records[*index].weight)).sum();
         let chosen = random(total);
         let mut sum = 0;
-        weighted.into_iter().find(|at| {
-            sum += u32::from(self.all[*at].weight);
+        weighted.into_iter().find(|index| {
+            sum += u32::from(self.records[*index].weight);
             chosen < sum
         })
     }
@@ -99,20 +99,20 @@ impl Remotes {
         loop {
             tokio::time::sleep(self.interval).await;
             let inactive = self.state.lock().inactive.clone();
-            for at in (0..inactive.len()).filter(|at| inactive[*at]) {
-                tokio::spawn(self.clone().reactivate(at));
+            for index in (0..inactive.len()).filter(|index| inactive[*index]) {
+                tokio::spawn(self.clone().reactivate(index));
             }
         }
     }
 
-    async fn reactivate(self: Arc<Self>, at: usize) {
-        match self.dial(at).await {
+    async fn reactivate(self: Arc<Self>, index: usize) {
+        match self.dial(index).await {
             Ok(_) => {
-                self.state.lock().inactive[at] = false;
-                Note::new(Level::Info, "activated").text("address", &self.address(at)).log();
+                self.state.lock().inactive[index] = false;
+                LogRecord::new(Level::Info, "activated").with_str("address", &self.address(index)).log();
             }
             Err(e) => {
-                self.note(Level::Warn, "failed to activate endpoint (stay inactive for another interval)", at, &e)
+                self.dial_failure_record(Level::Warn, "failed to activate endpoint (stay inactive for another interval)", index, &e)
                     .log();
             }
         }
@@ -143,12 +143,12 @@ mod tests {
         Remotes::new((1..).zip(records).map(record).collect(), Duration::from_secs(1))
     }
 
-    fn deactivate(remotes: &Remotes, at: usize) {
-        remotes.state.lock().inactive[at] = true;
+    fn deactivate(remotes: &Remotes, index: usize) {
+        remotes.state.lock().inactive[index] = true;
     }
 
     #[test]
-    fn those_without_weights_have_their_turns() {
+    fn unweighted_endpoints_use_round_robin() {
         let remotes = remotes(&[(0, 0), (0, 0), (0, 0)]);
         let picked = |n: usize| (0..n).map(|_| remotes.pick(|_| 0).unwrap()).collect::<Vec<_>>();
         assert_eq!(picked(4), [0, 1, 2, 0]);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worse_priority_waits_until_the_better_ones_failed() {
+    fn lower_priority_is_used_only_as_fallback() {
         let remotes = remotes(&[(20, 0), (10, 0), (10, 0)]);
         for _ in 0..4 {
             assert_ne!(remotes.pick(|_| 1), Some(0));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_share_the_connections_out() {
+    fn connections_are_distributed_by_weight() {
         let remotes = remotes(&[(0, 1), (0, 1), (0, 2), (0, 0)]);
         // Avoid the rare random value that selects an unweighted endpoint.
         let with = |n: u32| remotes.pick(|end| if end == UNWEIGHTED_ONE_IN { 1 } else { n });

@@ -24,10 +24,10 @@ impl Journal {
             journal.connect(socket)?;
             Ok(Journal(journal))
         };
-        let words = |e: io::Error| {
-            format!("can't find journal (dial unixgram {}: connect: {})", socket.display(), go::os_text(&e))
+        let format_error = |e: io::Error| {
+            format!("can't find journal (dial unixgram {}: connect: {})", socket.display(), go::format_os_error(&e))
         };
-        open().map_err(words)
+        open().map_err(format_error)
     }
 
     /// Sends a log line to the journal.
@@ -74,22 +74,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_fields_of_datagrams() {
+    fn lines_use_native_journal_protocol() {
         let path = std::env::temp_dir().join(format!("oxetcd-journal-{}", std::process::id()));
-        let why = Journal::open(&path).unwrap_err();
-        assert!(why.starts_with("can't find journal (dial unixgram /"), "{why}");
-        assert!(why.ends_with(": connect: no such file or directory)"), "{why}");
+        let error = Journal::open(&path).unwrap_err();
+        assert!(error.starts_with("can't find journal (dial unixgram /"), "{error}");
+        assert!(error.ends_with(": connect: no such file or directory)"), "{error}");
         let systemd = UnixDatagram::bind(&path).unwrap();
         let journal = Journal::open(&path).unwrap();
         journal.send(Level::Warn, "driver/start.rs:7", "{\"msg\":\"x\"}\n").unwrap();
         journal.send(Level::Fatal, "main.rs:7", "a\nb\n").unwrap();
-        let mut told = [0; 256];
-        let len = systemd.recv(&mut told).unwrap();
+        let mut buffer = [0; 256];
+        let len = systemd.recv(&mut buffer).unwrap();
         let text = "PRIORITY=4\nPACKAGE=driver\nSYSLOG_IDENTIFIER=etcd\nMESSAGE={\"msg\":\"x\"}\n";
-        assert_eq!(std::str::from_utf8(&told[..len]), Ok(text));
-        let len = systemd.recv(&mut told).unwrap();
+        assert_eq!(std::str::from_utf8(&buffer[..len]), Ok(text));
+        let len = systemd.recv(&mut buffer).unwrap();
         let text = b"PRIORITY=2\nPACKAGE=main.rs:7\nSYSLOG_IDENTIFIER=etcd\nMESSAGE\n\x03\0\0\0\0\0\0\0a\nb\n";
-        assert_eq!(&told[..len], text);
+        assert_eq!(&buffer[..len], text);
         std::fs::remove_file(&path).unwrap();
     }
 }

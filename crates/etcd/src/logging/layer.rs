@@ -1,6 +1,6 @@
 //! Converts `tracing` events to log lines.
 
-use super::{LOG, Level, caller};
+use super::{LOGGER, Level, caller};
 use serde_json::{Map, Value};
 use std::fmt::Debug;
 use tracing::field::{Field, Visit};
@@ -9,9 +9,9 @@ use tracing_subscriber::layer::{Context, Layer};
 
 /// A `tracing` layer that writes events to the zap-compatible logger.
 #[derive(Debug)]
-pub struct Zap;
+pub struct ZapLayer;
 
-impl<S: Subscriber> Layer<S> for Zap {
+impl<S: Subscriber> Layer<S> for ZapLayer {
     fn enabled(&self, metadata: &tracing::Metadata<'_>, _: Context<'_, S>) -> bool {
         // Drop the internal events of networking libraries, which are not useful to operators.
         let ours = !["h2", "hyper", "tonic", "tower", "mio"].iter().any(|p| metadata.target().starts_with(p));
@@ -23,7 +23,7 @@ impl<S: Subscriber> Layer<S> for Zap {
         event.record(&mut line);
         let metadata = event.metadata();
         let at = caller(metadata.file().unwrap_or_default(), metadata.line().unwrap_or_default());
-        if let Some(log) = LOG.get() {
+        if let Some(log) = LOGGER.get() {
             log.write(level(*metadata.level()), &at, &line.message, line.fields);
         }
     }

@@ -6,13 +6,13 @@ mod journal;
 mod layer;
 mod rotate;
 
-pub use layer::Zap;
+pub use layer::ZapLayer;
 pub use rotate::Rotation;
 
 use go::quote;
 use journal::Journal;
 use parking_lot::{Mutex, MutexGuard};
-use rotate::Rotating;
+use rotate::RotatingFile;
 use serde_json::{Map, Value};
 use std::collections::HashMap;
 use std::fs::OpenOptions;
@@ -75,26 +75,26 @@ impl Level {
 
 /// A log record whose fields are determined at run time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Note {
+pub struct LogRecord {
     pub level: Level,
     pub message: String,
     pub fields: Map<String, Value>,
 }
 
-impl Note {
-    pub fn new(level: Level, message: &str) -> Note {
-        Note { level, message: message.to_owned(), fields: Map::new() }
+impl LogRecord {
+    pub fn new(level: Level, message: &str) -> LogRecord {
+        LogRecord { level, message: message.to_owned(), fields: Map::new() }
     }
 
     /// Adds a string field.
     #[must_use]
-    pub fn text(self, key: &str, value: &str) -> Note {
+    pub fn with_str(self, key: &str, value: &str) -> LogRecord {
         self.with(key, value)
     }
 
     /// Adds a field of any JSON type.
     #[must_use]
-    pub fn with(mut self, key: &str, value: impl Into<Value>) -> Note {
+    pub fn with(mut self, key: &str, value: impl Into<Value>) -> LogRecord {
         self.fields.insert(key.to_owned(), value.into());
         self
     }
@@ -103,19 +103,19 @@ impl Note {
     #[track_caller]
     pub fn log(self) {
         let at = std::panic::Location::caller();
-        if let Some(log) = LOG.get() {
+        if let Some(log) = LOGGER.get() {
             log.write(self.level, &caller(at.file(), at.line()), &self.message, self.fields);
         }
     }
 }
 
 /// How long a panic or fatal record waits for the output lock.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const FATAL_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-static LOG: OnceLock<Log> = OnceLock::new();
+static LOGGER: OnceLock<Logger> = OnceLock::new();
 
 /// The process-wide logger: its level, format and outputs.
-struct Log {
+struct Logger {
     level: Level,
     console: bool,
     outputs: Mutex<Outputs>,
@@ -150,12 +150,12 @@ impl Default for Settings {
 ///
 /// # Errors
 /// Returns zap's message if an output cannot be opened.
-pub fn start(settings: &Settings) -> Result<(), String> {
+pub fn init(settings: &Settings) -> Result<(), String> {
     let sinks = sinks(&settings.outputs, settings.rotation.as_ref())?;
     let outputs = Mutex::new(Outputs { sinks, second: 0, counts: HashMap::new() });
-    if LOG.set(Log { level: settings.level, console: settings.console, outputs }).is_ok() {
+    if LOGGER.set(Logger { level: settings.level, console: settings.console, outputs }).is_ok() {
         use tracing_subscriber::layer::SubscriberExt as _;
-        let subscriber = tracing_subscriber::registry().with(Zap);
+        let subscriber = tracing_subscriber::registry().with(ZapLayer);
         tracing::subscriber::set_global_default(subscriber).map_err(|e| e.to_string())?;
     }
     Ok(())
@@ -193,7 +193,7 @@ fn sinks(outputs: &[String], rotation: Option<&Rotation>) -> Result<Vec<Sink>, S
     for output in outputs {
         match sink(output, rotation) {
             Ok(sink) => sinks.push(Sink::Bytes(sink)),
-            Err(why) => errors.push(format!("open sink {}: {why}", quote(output))),
+            Err(error) => errors.push(format!("open sink {}: {error}", quote(output))),
         }
     }
     if errors.is_empty() { Ok(sinks) } else { Err(errors.join("; ")) }
@@ -203,11 +203,11 @@ fn sink(output: &str, rotation: Option<&Rotation>) -> Result<Box<dyn Write + Sen
     let path = match output {
         "default" | "stderr" => return Ok(Box::new(io::stderr())),
         "stdout" => return Ok(Box::new(io::stdout())),
-        path => file_of(path)?,
+        path => output_path(path)?,
     };
-    let failed = |e: io::Error| format!("open {path}: {}", go::os_text(&e));
+    let failed = |e: io::Error| format!("open {path}: {}", go::format_os_error(&e));
     if let Some(rotation) = rotation {
-        return Ok(Box::new(Rotating::open(path.as_ref(), rotation.clone()).map_err(failed)?));
+        return Ok(Box::new(RotatingFile::open(path.as_ref(), rotation.clone()).map_err(failed)?));
     }
     // As in zap, only the umask restricts the mode, so that a log shipper running as another user can read the file.
     let file = OpenOptions::new().create(true).append(true).mode(0o666).open(path);
@@ -215,7 +215,7 @@ fn sink(output: &str, rotation: Option<&Rotation>) -> Result<Box<dyn Write + Sen
 }
 
 /// Returns the file path of an output, which is a path or, as in zap, a `file://` URL.
-fn file_of(output: &str) -> Result<&str, String> {
+fn output_path(output: &str) -> Result<&str, String> {
     match output.split_once("://") {
         Some(("file", rest)) => Ok(rest.strip_prefix("localhost").unwrap_or(rest)),
         Some((scheme, _)) if !output.starts_with('/') => Err(format!("no sink found for scheme {}", quote(scheme))),
@@ -231,13 +231,13 @@ fn caller(file: &str, line: u32) -> String {
 
 /// Returns whether records at `level` are logged.
 pub fn enabled(level: Level) -> bool {
-    LOG.get().is_some_and(|log| level >= log.level)
+    LOGGER.get().is_some_and(|log| level >= log.level)
 }
 
-impl Log {
+impl Logger {
     /// Locks the outputs. Panic and fatal records use a timeout, because the panicking thread may already hold the lock and the process must still exit.
     fn outputs(&self, level: Level) -> Option<MutexGuard<'_, Outputs>> {
-        if level >= Level::Panic { self.outputs.try_lock_for(LAST_WORDS) } else { Some(self.outputs.lock()) }
+        if level >= Level::Panic { self.outputs.try_lock_for(FATAL_LOCK_TIMEOUT) } else { Some(self.outputs.lock()) }
     }
 
     fn write(&self, level: Level, caller: &str, message: &str, fields: Map<String, Value>) {
@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_one_json_object_in_zaps_order() {
+    fn json_line_uses_zap_field_order() {
         let mut fields = Map::new();
         fields.insert("quota-size".into(), "2.1 GB\n".into());
         fields.insert("n".into(), 3.into());
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_what_zap_takes() {
+    fn level_parsing_matches_zap() {
         for (text, level) in [
             ("", Some(Level::Info)),
             ("WARN", Some(Level::Warn)),
@@ -336,8 +336,8 @@ mod tests {
     }
 
     #[test]
-    fn outputs_that_cannot_be_opened_are_told_in_zaps_words() {
-        let why = |outputs: &[&str]| {
+    fn unopenable_outputs_return_zap_errors() {
+        let error = |outputs: &[&str]| {
             let outputs: Vec<String> = outputs.iter().map(|&o| o.to_owned()).collect();
             sinks(&outputs, None).err()
         };
@@ -351,21 +351,21 @@ mod tests {
             (&["x://y"], "open sink \"x://y\": no sink found for scheme \"x\""),
             (&["/"], "open sink \"/\": open /: is a directory"),
         ] {
-            assert_eq!(why(outputs).as_deref(), Some(text), "{outputs:?}");
+            assert_eq!(error(outputs).as_deref(), Some(text), "{outputs:?}");
         }
-        assert_eq!(why(&["nodir/x", "/dev/null"]), None, "/dev/null silences all");
-        assert_eq!(why(&["default", "stdout"]), None);
-        assert_eq!(file_of("file:///tmp/log"), Ok("/tmp/log"));
+        assert_eq!(error(&["nodir/x", "/dev/null"]), None, "/dev/null silences all");
+        assert_eq!(error(&["default", "stdout"]), None);
+        assert_eq!(output_path("file:///tmp/log"), Ok("/tmp/log"));
     }
 
     #[test]
-    fn callers_are_shortened_to_folder_and_file() {
+    fn caller_is_shortened_to_dir_and_file() {
         assert_eq!(caller("crates/etcd/src/driver/start.rs", 7), "driver/start.rs:7");
         assert_eq!(caller("main.rs", 7), "main.rs:7");
     }
 
     #[test]
-    fn a_hundred_equal_lines_a_second_then_every_hundredth() {
+    fn sampling_keeps_first_100_then_every_100th() {
         let mut outputs = Outputs { sinks: Vec::new(), second: 0, counts: HashMap::new() };
         let written = (0..1000).filter(|_| outputs.sample(1, Level::Info, "x")).count();
         assert_eq!(written, 100 + 9);

@@ -3,7 +3,7 @@
 use crate::config::json_kind;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use go::os_text;
+use go::format_os_error;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, Zoned, civil};
 use serde_json::{Map, Value};
@@ -17,7 +17,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 const MEGABYTE: u64 = 1 << 20;
 /// Maximum log file size in MiB when `maxsize` is unset.
 const DEFAULT_MEGABYTES: u64 = 100;
-const TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
+const BACKUP_TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 const COMPRESSED: &str = ".gz";
 
 /// Log rotation settings, parsed from `--log-rotation-config-json`.
@@ -70,9 +70,9 @@ fn value<'a>(settings: &'a Map<String, Value>, key: &str) -> Option<&'a Value> {
     settings.iter().rfind(|(name, value)| name.eq_ignore_ascii_case(key) && !value.is_null()).map(|(_, value)| value)
 }
 
-fn mismatch(key: &str, found: &str, wanted: &str) -> String {
+fn mismatch(key: &str, found: &str, expected: &str) -> String {
     format!(
-        "invalid log rotation config: json: cannot unmarshal {found} into Go struct field logRotationConfig.Logger.{key} of type {wanted}"
+        "invalid log rotation config: json: cannot unmarshal {found} into Go struct field logRotationConfig.Logger.{key} of type {expected}"
     )
 }
 
@@ -89,53 +89,53 @@ fn number(settings: &Map<String, Value>, key: &str) -> Result<u64, String> {
 
 fn flag(settings: &Map<String, Value>, key: &str) -> Result<bool, String> {
     let Some(value) = value(settings, key) else { return Ok(false) };
-    let named = value.as_bool();
-    named.ok_or_else(|| mismatch(key, &json_kind(value), "bool"))
+    let enabled = value.as_bool();
+    enabled.ok_or_else(|| mismatch(key, &json_kind(value), "bool"))
 }
 
 /// A log file that is rotated when it reaches its size limit.
 #[derive(Debug)]
-pub struct Rotating {
+pub struct RotatingFile {
     path: PathBuf,
     rotation: Rotation,
     file: File,
     bytes: u64,
-    tidy: Sender<()>,
+    cleanup: Sender<()>,
 }
 
-impl Rotating {
+impl RotatingFile {
     /// Opens or creates the log file and starts the cleanup thread.
     ///
     /// # Errors
     /// Fails if the file cannot be opened or the thread cannot be spawned.
-    pub fn open(path: &Path, rotation: Rotation) -> io::Result<Rotating> {
-        let file = opened(path, 0o600)?;
+    pub fn open(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
+        let file = open_for_append(path, 0o600)?;
         let bytes = file.metadata()?.len();
-        let (tidy, wanted) = channel();
-        let keeper = Keeper { path: path.to_owned(), rotation: rotation.clone() };
-        std::thread::Builder::new().name("log-rotation".into()).spawn(move || keeper.run(&wanted))?;
-        let rotating = Rotating { path: path.to_owned(), rotation, file, bytes, tidy };
+        let (cleanup, requests) = channel();
+        let cleaner = BackupCleaner { path: path.to_owned(), rotation: rotation.clone() };
+        std::thread::Builder::new().name("log-rotation".into()).spawn(move || cleaner.run(&requests))?;
+        let rotating = RotatingFile { path: path.to_owned(), rotation, file, bytes, cleanup };
         // Clean up rotated files left by an earlier process.
-        rotating.tidy_up();
+        rotating.request_cleanup();
         Ok(rotating)
     }
 
-    fn tidy_up(&self) {
+    fn request_cleanup(&self) {
         // The cleanup thread runs until this sender is dropped.
-        let _ = self.tidy.send(());
+        let _ = self.cleanup.send(());
     }
 
     fn rotate(&mut self) -> io::Result<()> {
         let mode = self.file.metadata()?.mode() & 0o777;
-        fs::rename(&self.path, free_name(&self.path, &self.rotation, &Zoned::now()))?;
-        self.file = opened(&self.path, mode)?;
+        fs::rename(&self.path, backup_name(&self.path, &self.rotation, &Zoned::now()))?;
+        self.file = open_for_append(&self.path, mode)?;
         self.bytes = 0;
-        self.tidy_up();
+        self.request_cleanup();
         Ok(())
     }
 }
 
-impl Write for Rotating {
+impl Write for RotatingFile {
     /// Writes a line, rotating first if it would exceed the size limit, so that no line is split across files. If rotation fails, the line is not written.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.bytes > 0 && self.bytes + line.len() as u64 > self.rotation.max_bytes {
@@ -151,7 +151,7 @@ impl Write for Rotating {
     }
 }
 
-fn opened(path: &Path, mode: u32) -> io::Result<File> {
+fn open_for_append(path: &Path, mode: u32) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).mode(mode).open(path)
 }
 
@@ -163,19 +163,19 @@ fn affixes(path: &Path) -> (String, String) {
 }
 
 /// Returns an unused name for a rotated file. The timestamp is advanced if two rotations happen within a millisecond.
-fn free_name(path: &Path, rotation: &Rotation, now: &Zoned) -> PathBuf {
+fn backup_name(path: &Path, rotation: &Rotation, now: &Zoned) -> PathBuf {
     let (prefix, suffix) = affixes(path);
     let zone = if rotation.local_time { now.time_zone().clone() } else { TimeZone::UTC };
-    let named = |after: i64| {
+    let candidate = |after: i64| {
         let at = now.timestamp() + SignedDuration::from_millis(after);
-        let time = at.to_zoned(zone.clone()).strftime(TIME).to_string();
+        let time = at.to_zoned(zone.clone()).strftime(BACKUP_TIME_FORMAT).to_string();
         path.with_file_name(format!("{prefix}{time}{suffix}"))
     };
     let taken = |name: &Path| {
         let compressed = PathBuf::from(format!("{}{COMPRESSED}", name.display()));
         name.exists() || compressed.exists()
     };
-    (0..).map(named).find(|name| !taken(name)).expect("an unused backup name always exists")
+    (0..).map(candidate).find(|name| !taken(name)).expect("an unused backup name always exists")
 }
 
 /// A rotated log file.
@@ -187,28 +187,28 @@ struct Backup {
 }
 
 /// Deletes and compresses rotated log files according to the retention settings.
-struct Keeper {
+struct BackupCleaner {
     path: PathBuf,
     rotation: Rotation,
 }
 
-impl Keeper {
-    fn run(&self, wanted: &Receiver<()>) {
-        while wanted.recv().is_ok() {
+impl BackupCleaner {
+    fn run(&self, requests: &Receiver<()>) {
+        while requests.recv().is_ok() {
             // One cleanup pass covers all queued requests.
-            while wanted.try_recv().is_ok() {}
-            if let Err(e) = self.keep(Timestamp::now()) {
+            while requests.try_recv().is_ok() {}
+            if let Err(e) = self.clean(Timestamp::now()) {
                 // Report to stderr, because logging this error could trigger another rotation. Ignore write errors, because a closed stderr must not stop the member.
-                drop(writeln!(io::stderr(), "etcd: failed to clean up rotated log files of {}: {}", self.path.display(), os_text(&e)));
+                drop(writeln!(io::stderr(), "etcd: failed to clean up rotated log files of {}: {}", self.path.display(), format_os_error(&e)));
             }
         }
     }
 
     fn backups(&self) -> io::Result<Vec<Backup>> {
         let (prefix, suffix) = affixes(&self.path);
-        let folder = self.path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let dir = self.path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let mut backups = Vec::new();
-        for entry in fs::read_dir(folder)? {
+        for entry in fs::read_dir(dir)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             let (bare, compressed) = match name.strip_suffix(COMPRESSED) {
@@ -216,7 +216,7 @@ impl Keeper {
                 None => (name, false),
             };
             let time = bare.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(&suffix));
-            if let Some(at) = time.and_then(|time| civil::DateTime::strptime(TIME, time).ok()) {
+            if let Some(at) = time.and_then(|time| civil::DateTime::strptime(BACKUP_TIME_FORMAT, time).ok()) {
                 backups.push(Backup { at, path: entry.path(), compressed });
             }
         }
@@ -225,13 +225,13 @@ impl Keeper {
         Ok(backups)
     }
 
-    fn keep(&self, now: Timestamp) -> io::Result<()> {
+    fn clean(&self, now: Timestamp) -> io::Result<()> {
         let mut kept = Vec::new();
         let mut times = BTreeSet::new();
         for backup in self.backups()? {
             times.insert(backup.at);
-            let many = self.rotation.max_backups > 0 && times.len() > self.rotation.max_backups;
-            if many || self.is_old(&backup, now) {
+            let exceeds_limit = self.rotation.max_backups > 0 && times.len() > self.rotation.max_backups;
+            if exceeds_limit || self.is_old(&backup, now) {
                 fs::remove_file(&backup.path)?;
             } else {
                 kept.push(backup);
@@ -271,14 +271,14 @@ mod tests {
     use super::*;
     use std::io::Read as _;
 
-    struct Folder(PathBuf);
+    struct TempDir(PathBuf);
 
-    impl Folder {
-        fn new(name: &str) -> Folder {
+    impl TempDir {
+        fn new(name: &str) -> TempDir {
             let path = std::env::temp_dir().join(format!("oxetcd-rotate-{name}-{}", std::process::id()));
             drop(fs::remove_dir_all(&path));
             fs::create_dir_all(&path).unwrap();
-            Folder(path)
+            TempDir(path)
         }
 
         fn names(&self) -> Vec<String> {
@@ -289,7 +289,7 @@ mod tests {
         }
     }
 
-    impl Drop for Folder {
+    impl Drop for TempDir {
         fn drop(&mut self) {
             drop(fs::remove_dir_all(&self.0));
         }
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_lumberjacks() {
+    fn settings_match_lumberjack() {
         let default = "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}";
         let expected =
             Rotation { max_bytes: 100 << 20, max_days: 0, max_backups: 0, local_time: false, compress: false };
@@ -311,7 +311,7 @@ mod tests {
         );
         let expected = Rotation { max_bytes: 1 << 20, max_days: 2, max_backups: 3, local_time: true, compress: true };
         assert_eq!(given, expected);
-        for (text, why) in [
+        for (text, message) in [
             (
                 "{\"maxsize\": \"x\"}",
                 "invalid log rotation config: json: cannot unmarshal string into Go struct field logRotationConfig.Logger.maxsize of type int",
@@ -325,54 +325,54 @@ mod tests {
                 "invalid log rotation config: json: cannot unmarshal array into Go value of type embed.logRotationConfig",
             ),
         ] {
-            assert_eq!(Rotation::parse(text).unwrap_err(), why);
+            assert_eq!(Rotation::parse(text).unwrap_err(), message);
         }
         assert!(Rotation::parse("{").unwrap_err().starts_with("improperly formatted log rotation config: "));
     }
 
     #[test]
-    fn a_full_file_is_moved_aside_and_no_line_is_torn_or_lost() {
-        let folder = Folder::new("full");
-        let path = folder.0.join("etcd.log");
-        let mut log = Rotating::open(&path, Rotation { max_bytes: 25, ..rotation("{}") }).unwrap();
+    fn rotation_does_not_split_or_lose_lines() {
+        let dir = TempDir::new("full");
+        let path = dir.0.join("etcd.log");
+        let mut log = RotatingFile::open(&path, Rotation { max_bytes: 25, ..rotation("{}") }).unwrap();
         for n in 0..10 {
             log.write_all(format!("line {n:04}\n").as_bytes()).unwrap();
         }
-        let names = folder.names();
+        let names = dir.names();
         assert_eq!(names.len(), 5, "{names:?}");
         let old = names.iter().filter(|name| *name != "etcd.log");
         let newest = "etcd.log".to_owned();
-        let files = old.chain([&newest]).map(|name| fs::read_to_string(folder.0.join(name)).unwrap());
+        let files = old.chain([&newest]).map(|name| fs::read_to_string(dir.0.join(name)).unwrap());
         let expected: String = (0..10).map(|n| format!("line {n:04}\n")).collect();
         assert_eq!(files.collect::<String>(), expected);
     }
 
     #[test]
-    fn only_the_newest_are_kept_compressed_if_asked_for() {
-        let folder = Folder::new("keep");
-        let path = folder.0.join("etcd.log");
+    fn cleanup_retains_and_compresses_newest_backups() {
+        let dir = TempDir::new("keep");
+        let path = dir.0.join("etcd.log");
         for day in 1..=5 {
-            fs::write(folder.0.join(format!("etcd-2026-01-0{day}T00-00-00.000.log")), format!("day {day}")).unwrap();
+            fs::write(dir.0.join(format!("etcd-2026-01-0{day}T00-00-00.000.log")), format!("day {day}")).unwrap();
         }
         for other in ["etcd-notes.log", "other-2026-01-01T00-00-00.000.log", "etcd.log"] {
-            fs::write(folder.0.join(other), "x").unwrap();
+            fs::write(dir.0.join(other), "x").unwrap();
         }
-        let keeper = |rotation| Keeper { path: path.clone(), rotation };
+        let cleaner = |rotation| BackupCleaner { path: path.clone(), rotation };
         let now: Timestamp = "2026-01-06T00:00:00Z".parse().unwrap();
-        keeper(rotation("{\"maxbackups\": 3, \"compress\": true}")).keep(now).unwrap();
+        cleaner(rotation("{\"maxbackups\": 3, \"compress\": true}")).clean(now).unwrap();
         let old = |day: u8, end: &str| format!("etcd-2026-01-0{day}T00-00-00.000.log{end}");
         let others = ["etcd-notes.log".to_owned(), "etcd.log".into(), "other-2026-01-01T00-00-00.000.log".into()];
         let expect = |days: &[u8]| {
             let mut names: Vec<String> = days.iter().map(|day| old(*day, ".gz")).chain(others.clone()).collect();
             names.sort();
-            assert_eq!(folder.names(), names);
+            assert_eq!(dir.names(), names);
         };
         expect(&[3, 4, 5]);
         let mut text = String::new();
-        let file = File::open(folder.0.join(old(4, ".gz"))).unwrap();
+        let file = File::open(dir.0.join(old(4, ".gz"))).unwrap();
         flate2::read::GzDecoder::new(file).read_to_string(&mut text).unwrap();
         assert_eq!(text, "day 4");
-        keeper(rotation("{\"maxage\": 2}")).keep(now).unwrap();
+        cleaner(rotation("{\"maxage\": 2}")).clean(now).unwrap();
         expect(&[4, 5]);
     }
 }

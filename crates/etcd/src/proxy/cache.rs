@@ -29,20 +29,20 @@ pub struct Cache {
 struct State {
     entries: HashMap<Key, Entry>,
     /// Cache keys ordered by last use. The first one is evicted next.
-    uses: BTreeMap<u64, Key>,
+    lru: BTreeMap<u64, Key>,
     clock: u64,
     bytes: usize,
     compacted: i64,
     /// Highest revision written through this proxy.
-    written: i64,
+    last_write_revision: i64,
     /// Number of invalidations so far, used as a sequence number to order writes and in-flight reads.
     writes: u64,
     /// Number of in-flight reads, keyed by the value of `writes` when they started.
-    reading: BTreeMap<u64, usize>,
+    inflight_reads: BTreeMap<u64, usize>,
     /// Sequence number and key range of each write made during an in-flight read.
-    recent: VecDeque<(u64, Bytes, Bytes)>,
+    recent_writes: VecDeque<(u64, Bytes, Bytes)>,
     /// Sequence number of the last write that was dropped from `recent_writes` because it was full.
-    forgotten: u64,
+    last_dropped_write: u64,
 }
 
 type Key = Arc<Vec<u8>>;
@@ -59,7 +59,7 @@ struct Entry {
 
 /// An in-flight read. Its response may be cached if no key in its range is written in the meantime.
 #[derive(Debug)]
-pub struct Reading<'a> {
+pub struct InflightRead<'a> {
     cache: &'a Cache,
     since: u64,
 }
@@ -79,7 +79,7 @@ impl Cache {
     ///
     /// # Errors
     /// Fails if the requested revision has been compacted.
-    pub fn find(&self, request: &pb::RangeRequest) -> Result<Option<pb::RangeResponse>, api::Error> {
+    pub fn get(&self, request: &pb::RangeRequest) -> Result<Option<pb::RangeResponse>, api::Error> {
         let mut state = self.state.lock();
         if request.revision > 0 && request.revision < state.compacted {
             return Err(api::Error::Compacted);
@@ -88,34 +88,34 @@ impl Cache {
     }
 
     /// Registers a read that is about to be sent to the cluster.
-    pub fn reading(&self) -> Reading<'_> {
+    pub fn begin_read(&self) -> InflightRead<'_> {
         let mut state = self.state.lock();
         let since = state.writes;
-        *state.reading.entry(since).or_default() += 1;
-        Reading { cache: self, since }
+        *state.inflight_reads.entry(since).or_default() += 1;
+        InflightRead { cache: self, since }
     }
 
     /// Invalidates cached responses that overlap a range. Called both before a write is sent and after it completes.
     pub fn invalidate(&self, key: &Bytes, end: &Bytes) {
         let mut state = self.state.lock();
         let stale = |entry: &Entry| !entry.fixed && overlap(&entry.range, (key, end));
-        let gone: Vec<Key> =
+        let stale_keys: Vec<Key> =
             state.entries.iter().filter(|(_, entry)| stale(entry)).map(|(key, _)| key.clone()).collect();
-        gone.iter().for_each(|key| state.remove(key));
+        stale_keys.iter().for_each(|key| state.remove(key));
         state.writes += 1;
-        if !state.reading.is_empty() {
+        if !state.inflight_reads.is_empty() {
             let write = (state.writes, key.clone(), end.clone());
-            state.recent.push_back(write);
-            if state.recent.len() > WRITES_MAX {
-                state.forgotten = state.recent.pop_front().map_or(0, |(at, ..)| at);
+            state.recent_writes.push_back(write);
+            if state.recent_writes.len() > WRITES_MAX {
+                state.last_dropped_write = state.recent_writes.pop_front().map_or(0, |(at, ..)| at);
             }
         }
     }
 
     /// Records the revision of a completed write. Later responses from members behind this revision are returned but not cached.
-    pub fn written(&self, revision: i64) {
+    pub fn record_write(&self, revision: i64) {
         let mut state = self.state.lock();
-        state.written = state.written.max(revision);
+        state.last_write_revision = state.last_write_revision.max(revision);
     }
 
     /// Records that the cluster was compacted at `revision`.
@@ -130,37 +130,37 @@ impl Cache {
     }
 }
 
-impl Reading<'_> {
+impl InflightRead<'_> {
     /// Caches the response, unless a write may have made it stale.
-    pub fn keep(&self, request: &pb::RangeRequest, response: &pb::RangeResponse) {
+    pub fn store(&self, request: &pb::RangeRequest, response: &pb::RangeResponse) {
         let mut state = self.cache.state.lock();
         let range = (request.key.clone(), request.range_end.clone());
-        let overtaken = |(at, key, end): &(u64, Bytes, Bytes)| *at > self.since && overlap(&range, (key, end));
+        let conflicts = |(at, key, end): &(u64, Bytes, Bytes)| *at > self.since && overlap(&range, (key, end));
         let fixed = request.revision > 0;
-        let is_old = response.header.as_ref().is_some_and(|header| header.revision < state.written);
+        let is_old = response.header.as_ref().is_some_and(|header| header.revision < state.last_write_revision);
         if request.revision > 0 && request.revision <= state.compacted {
             return;
         }
-        let unknown = state.forgotten > self.since;
-        if fixed || !(is_old || unknown || state.recent.iter().any(overtaken)) {
+        let unknown = state.last_dropped_write > self.since;
+        if fixed || !(is_old || unknown || state.recent_writes.iter().any(conflicts)) {
             state.insert(key(request), range, fixed, response.clone());
         }
     }
 }
 
-impl Drop for Reading<'_> {
+impl Drop for InflightRead<'_> {
     fn drop(&mut self) {
         let mut state = self.cache.state.lock();
-        if let Some(count) = state.reading.get_mut(&self.since) {
+        if let Some(count) = state.inflight_reads.get_mut(&self.since) {
             *count -= 1;
             if *count == 0 {
-                state.reading.remove(&self.since);
+                state.inflight_reads.remove(&self.since);
             }
         }
         // Writes that precede the oldest in-flight read no longer need to be tracked.
-        match state.reading.first_key_value().map(|(since, _)| *since) {
-            Some(oldest) => state.recent.retain(|(at, ..)| *at > oldest),
-            None => state.recent.clear(),
+        match state.inflight_reads.first_key_value().map(|(since, _)| *since) {
+            Some(oldest) => state.recent_writes.retain(|(at, ..)| *at > oldest),
+            None => state.recent_writes.clear(),
         }
     }
 }
@@ -171,8 +171,8 @@ impl State {
         self.clock += 1;
         let before = std::mem::replace(&mut entry.used, self.clock);
         let response = entry.response.clone();
-        if let Some(key) = self.uses.remove(&before) {
-            self.uses.insert(self.clock, key);
+        if let Some(key) = self.lru.remove(&before) {
+            self.lru.insert(self.clock, key);
         }
         Some(response)
     }
@@ -185,10 +185,10 @@ impl State {
         self.remove(&key);
         self.clock += 1;
         self.bytes += bytes;
-        self.uses.insert(self.clock, key.clone());
+        self.lru.insert(self.clock, key.clone());
         self.entries.insert(key, Entry { range, fixed, response, bytes, used: self.clock });
         while self.entries.len() > ENTRIES_MAX || self.bytes > BYTES_MAX {
-            let Some((_, oldest)) = self.uses.pop_first() else { return };
+            let Some((_, oldest)) = self.lru.pop_first() else { return };
             self.remove(&oldest);
         }
     }
@@ -196,7 +196,7 @@ impl State {
     fn remove(&mut self, key: &Key) {
         if let Some(entry) = self.entries.remove(key) {
             self.bytes -= entry.bytes;
-            self.uses.remove(&entry.used);
+            self.lru.remove(&entry.used);
         }
     }
 }
@@ -227,80 +227,80 @@ mod tests {
         pb::RangeResponse { count, ..Default::default() }
     }
 
-    fn kept(cache: &Cache, request: &pb::RangeRequest) -> Option<i64> {
-        cache.find(request).unwrap().map(|response| response.count)
+    fn cached(cache: &Cache, request: &pb::RangeRequest) -> Option<i64> {
+        cache.get(request).unwrap().map(|response| response.count)
     }
 
     #[test]
-    fn writes_end_the_answers_whose_ranges_they_touch() {
+    fn writes_invalidate_overlapping_entries() {
         let cache = Cache::default();
         for (n, (key, end)) in [("a", ""), ("a", "c"), ("c", ""), ("a", "\0"), ("c", "d")].into_iter().enumerate() {
-            cache.reading().keep(&request(key, end, 0), &response(n as i64));
+            cache.begin_read().store(&request(key, end, 0), &response(n as i64));
         }
-        cache.reading().keep(&request("b", "", 5), &response(9));
+        cache.begin_read().store(&request("b", "", 5), &response(9));
         cache.invalidate(&"b".into(), &Bytes::new());
-        assert_eq!(kept(&cache, &request("a", "", 0)), Some(0));
-        assert_eq!(kept(&cache, &request("a", "c", 0)), None);
-        assert_eq!(kept(&cache, &request("c", "", 0)), Some(2));
-        assert_eq!(kept(&cache, &request("a", "\0", 0)), None);
-        assert_eq!(kept(&cache, &request("b", "", 5)), Some(9));
+        assert_eq!(cached(&cache, &request("a", "", 0)), Some(0));
+        assert_eq!(cached(&cache, &request("a", "c", 0)), None);
+        assert_eq!(cached(&cache, &request("c", "", 0)), Some(2));
+        assert_eq!(cached(&cache, &request("a", "\0", 0)), None);
+        assert_eq!(cached(&cache, &request("b", "", 5)), Some(9));
         cache.invalidate(&"b".into(), &"\0".into());
-        assert_eq!(kept(&cache, &request("c", "d", 0)), None);
+        assert_eq!(cached(&cache, &request("c", "d", 0)), None);
         assert_eq!(cache.len(), 2);
     }
 
     #[test]
-    fn an_answer_that_a_write_overtook_is_not_kept() {
+    fn response_racing_with_write_is_not_cached() {
         let cache = Cache::default();
-        let reading = cache.reading();
+        let read = cache.begin_read();
         cache.invalidate(&"a".into(), &Bytes::new());
-        reading.keep(&request("a", "", 0), &response(1));
-        reading.keep(&request("b", "", 0), &response(2));
-        assert_eq!(kept(&cache, &request("a", "", 0)), None);
-        assert_eq!(kept(&cache, &request("b", "", 0)), Some(2));
-        drop(reading);
-        cache.reading().keep(&request("a", "", 0), &response(3));
-        assert_eq!(kept(&cache, &request("a", "", 0)), Some(3));
-        assert!(cache.state.lock().recent.is_empty());
-        let slow = cache.reading();
+        read.store(&request("a", "", 0), &response(1));
+        read.store(&request("b", "", 0), &response(2));
+        assert_eq!(cached(&cache, &request("a", "", 0)), None);
+        assert_eq!(cached(&cache, &request("b", "", 0)), Some(2));
+        drop(read);
+        cache.begin_read().store(&request("a", "", 0), &response(3));
+        assert_eq!(cached(&cache, &request("a", "", 0)), Some(3));
+        assert!(cache.state.lock().recent_writes.is_empty());
+        let slow = cache.begin_read();
         for n in 0..=WRITES_MAX {
             cache.invalidate(&format!("k{n}").into(), &Bytes::new());
         }
-        slow.keep(&request("k0", "", 0), &response(4));
-        assert_eq!(kept(&cache, &request("k0", "", 0)), None);
+        slow.store(&request("k0", "", 0), &response(4));
+        assert_eq!(cached(&cache, &request("k0", "", 0)), None);
     }
 
     #[test]
-    fn an_answer_of_a_member_that_is_behind_is_not_kept() {
+    fn response_from_lagging_member_is_not_cached() {
         let cache = Cache::default();
         let at = |revision| pb::RangeResponse {
             header: Some(pb::ResponseHeader { revision, ..Default::default() }),
             ..response(revision)
         };
-        cache.written(10);
-        cache.reading().keep(&request("a", "", 0), &at(9));
-        cache.reading().keep(&request("a", "", -1), &at(9));
-        assert_eq!((kept(&cache, &request("a", "", 0)), kept(&cache, &request("a", "", -1))), (None, None));
-        cache.reading().keep(&request("a", "", 0), &at(10));
-        cache.reading().keep(&request("a", "", 5), &at(9));
-        assert_eq!((kept(&cache, &request("a", "", 0)), kept(&cache, &request("a", "", 5))), (Some(10), Some(9)));
+        cache.record_write(10);
+        cache.begin_read().store(&request("a", "", 0), &at(9));
+        cache.begin_read().store(&request("a", "", -1), &at(9));
+        assert_eq!((cached(&cache, &request("a", "", 0)), cached(&cache, &request("a", "", -1))), (None, None));
+        cache.begin_read().store(&request("a", "", 0), &at(10));
+        cache.begin_read().store(&request("a", "", 5), &at(9));
+        assert_eq!((cached(&cache, &request("a", "", 0)), cached(&cache, &request("a", "", 5))), (Some(10), Some(9)));
     }
 
     #[test]
-    fn what_is_compacted_is_refused_and_what_was_used_longest_ago_goes_first() {
+    fn rejects_compacted_revisions_and_evicts_lru() {
         let cache = Cache::default();
-        cache.reading().keep(&request("old", "", 3), &response(1));
+        cache.begin_read().store(&request("old", "", 3), &response(1));
         cache.compact(4);
-        assert_eq!(cache.find(&request("old", "", 3)), Err(api::Error::Compacted));
-        cache.reading().keep(&request("first", "", 0), &response(1));
-        cache.reading().keep(&request("second", "", 0), &response(2));
-        assert_eq!(kept(&cache, &request("first", "", 0)), Some(1));
+        assert_eq!(cache.get(&request("old", "", 3)), Err(api::Error::Compacted));
+        cache.begin_read().store(&request("first", "", 0), &response(1));
+        cache.begin_read().store(&request("second", "", 0), &response(2));
+        assert_eq!(cached(&cache, &request("first", "", 0)), Some(1));
         for n in 0..ENTRIES_MAX - 1 {
             let other = pb::RangeRequest { key: format!("k{n}").into(), ..Default::default() };
-            cache.reading().keep(&other, &response(0));
+            cache.begin_read().store(&other, &response(0));
         }
         assert_eq!(cache.len(), ENTRIES_MAX);
-        assert_eq!(kept(&cache, &request("first", "", 0)), Some(1));
-        assert_eq!(kept(&cache, &request("second", "", 0)), None);
+        assert_eq!(cached(&cache, &request("first", "", 0)), Some(1));
+        assert_eq!(cached(&cache, &request("second", "", 0)), None);
     }
 }

@@ -18,38 +18,38 @@ const REQUEST_MAX: usize = 4 << 20;
 
 /// The metadata of a client RPC that is forwarded to the cluster.
 #[derive(Clone, Debug, Default)]
-pub struct Asked {
+pub struct CallContext {
     pub token: Option<String>,
     pub leader_required: bool,
     /// The client's timeout, measured from the arrival of the request.
-    pub limit: Option<Duration>,
+    pub timeout: Option<Duration>,
 }
 
-impl Asked {
+impl CallContext {
     /// Extracts the context from the request headers.
     ///
     /// # Errors
     /// Fails if `grpc-timeout` is malformed or zero.
-    pub fn of(headers: &HeaderMap) -> Result<Asked, Status> {
+    pub fn from_headers(headers: &HeaderMap) -> Result<CallContext, Status> {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-        let limit = rpc::deadline(headers.get("grpc-timeout"))
-            .map_err(|why| Status::internal(format!("malformed grpc-timeout: {why}")))?;
-        if limit == Some(Duration::ZERO) {
+        let timeout = rpc::parse_grpc_timeout(headers.get("grpc-timeout"))
+            .map_err(|reason| Status::internal(format!("malformed grpc-timeout: {reason}")))?;
+        if timeout == Some(Duration::ZERO) {
             return Err(Status::deadline_exceeded("context deadline exceeded"));
         }
-        Ok(Asked {
+        Ok(CallContext {
             token: text("token").or(text("authorization")).map(rpc::bare_token).filter(|token| !token.is_empty()),
             leader_required: text("hasleader") == Some("true"),
-            limit,
+            timeout,
         })
     }
 
     /// Returns a client that uses the caller's token, leader requirement and timeout.
-    pub fn speaker(&self, client: &Client) -> Client {
+    pub fn upstream_client(&self, client: &Client) -> Client {
         let client = client.with_token(self.token.clone());
         let client = if self.leader_required { client.with_leader_required() } else { client };
-        match self.limit {
-            Some(limit) => client.with_timeout(limit),
+        match self.timeout {
+            Some(timeout) => client.with_timeout(timeout),
             None => client,
         }
     }
@@ -70,7 +70,7 @@ where
     }
 }
 
-type Answer<T> = Pin<Box<dyn Future<Output = Result<tonic::Response<T>, Status>> + Send>>;
+type ResponseFuture<T> = Pin<Box<dyn Future<Output = Result<tonic::Response<T>, Status>> + Send>>;
 
 /// Adapts a closure to tonic's `UnaryService`.
 struct Unary<F>(Option<F>);
@@ -82,13 +82,13 @@ where
     A: Future<Output = Result<R, Status>> + Send + 'static,
 {
     type Response = R;
-    type Future = Answer<R>;
+    type Future = ResponseFuture<R>;
 
-    fn call(&mut self, request: tonic::Request<Q>) -> Answer<R> {
-        let answer = self.0.take().map(|answer| answer(request.into_inner()));
+    fn call(&mut self, request: tonic::Request<Q>) -> ResponseFuture<R> {
+        let call = self.0.take().map(|call| call(request.into_inner()));
         Box::pin(async move {
-            match answer {
-                Some(answer) => answer.await.map(tonic::Response::new),
+            match call {
+                Some(call) => call.await.map(tonic::Response::new),
                 None => Err(Status::internal("RPC handler was called twice")),
             }
         })
@@ -96,7 +96,7 @@ where
 }
 
 /// Serves a unary RPC with `handler`.
-pub async fn unary<Q, R, F, A>(request: Request<Body>, answer: F) -> Response<Body>
+pub async fn unary<Q, R, F, A>(request: Request<Body>, handler: F) -> Response<Body>
 where
     Q: Message,
     R: Message,
@@ -106,7 +106,7 @@ where
     let request = Metered::wrap(request, REQUEST_MAX, true);
     // tonic drops the body after decoding, but the request must count against the memory budget until the response is ready.
     let _counted = request.body().clone();
-    grpc::<Q, R>(request.headers()).unary(Unary(Some(answer)), request).await
+    grpc::<Q, R>(request.headers()).unary(Unary(Some(handler)), request).await
 }
 
 /// Adapts a closure to tonic's `StreamingService`.
@@ -120,17 +120,17 @@ where
 {
     type Response = R;
     type ResponseStream = S;
-    type Future = Answer<S>;
+    type Future = ResponseFuture<S>;
 
-    fn call(&mut self, request: tonic::Request<Streaming<Q>>) -> Answer<S> {
-        let answers = self.0.take().map(|answer| answer(request.into_inner()));
-        let answers = answers.ok_or_else(|| Status::internal("RPC handler was called twice")).map(tonic::Response::new);
-        Box::pin(std::future::ready(answers))
+    fn call(&mut self, request: tonic::Request<Streaming<Q>>) -> ResponseFuture<S> {
+        let responses = self.0.take().map(|handler| handler(request.into_inner()));
+        let responses = responses.ok_or_else(|| Status::internal("RPC handler was called twice")).map(tonic::Response::new);
+        Box::pin(std::future::ready(responses))
     }
 }
 
 /// Serves a server-streaming or bidirectional RPC with `handler`.
-pub async fn streaming<Q, R, F, S>(request: Request<Body>, answer: F) -> Response<Body>
+pub async fn streaming<Q, R, F, S>(request: Request<Body>, handler: F) -> Response<Body>
 where
     Q: Message,
     R: Message,
@@ -138,5 +138,5 @@ where
     S: Stream<Item = Result<R, Status>> + Send + 'static,
 {
     let request = Metered::wrap(request, REQUEST_MAX, false);
-    grpc::<Q, R>(request.headers()).streaming(Streams(Some(answer)), request).await
+    grpc::<Q, R>(request.headers()).streaming(Streams(Some(handler)), request).await
 }

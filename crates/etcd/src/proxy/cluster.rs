@@ -5,7 +5,7 @@
 //! PREFIX/ADDRESS  =  {"Op":0,"Addr":"ADDRESS","Metadata":"{\"name\":\"HOST\"}"}
 //! ```
 
-use crate::logging::{Level, Note};
+use crate::logging::{Level, LogRecord};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use client::naming::{Endpoint, Naming, Update};
@@ -17,13 +17,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Delay before retrying registration or the endpoint watch (etcd `registerRetryRate`, `resolveRetryRate`).
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of proxies tracked, because a misconfigured prefix could match any number of keys.
 const PROXIES_MAX: usize = 1024;
 
 /// The cluster membership as presented to the proxy's clients.
 #[derive(Debug)]
-pub struct View {
+pub struct ClusterView {
     /// This proxy's `--advertise-client-url`. If empty, clients see the real members.
     pub address: String,
     /// Registered proxies, keyed by endpoint name.
@@ -46,9 +46,9 @@ fn host_name() -> String {
     name.trim_end().to_owned()
 }
 
-impl View {
-    pub fn new(address: String) -> Arc<View> {
-        Arc::new(View { address, registered: Mutex::default() })
+impl ClusterView {
+    pub fn new(address: String) -> Arc<ClusterView> {
+        Arc::new(ClusterView { address, registered: Mutex::default() })
     }
 
     /// Returns the proxies to list as members, or `None` if the real members should be listed.
@@ -65,10 +65,10 @@ impl View {
     }
 
     /// Watches proxy registrations and keeps the view up to date.
-    pub async fn follow(self: Arc<Self>, registration: Registration) {
+    pub async fn watch_registrations(self: Arc<Self>, registration: Registration) {
         let warn = |error: &Error| {
-            let note = Note::new(Level::Warn, "failed to establish endpoint watch");
-            note.text("prefix", &registration.prefix).text("error", &error.to_string()).log();
+            let record = LogRecord::new(Level::Warn, "failed to establish endpoint watch");
+            record.with_str("prefix", &registration.prefix).with_str("error", &error.to_string()).log();
         };
         let mut updates = match registration.naming() {
             Ok(naming) => naming.watch(),
@@ -76,16 +76,16 @@ impl View {
         };
         loop {
             match updates.next().await {
-                Ok(updates) => updates.into_iter().for_each(|update| self.note(update)),
+                Ok(updates) => updates.into_iter().for_each(|update| self.apply(update)),
                 Err(e) => {
                     warn(&e);
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
         }
     }
 
-    fn note(&self, update: Update) {
+    fn apply(&self, update: Update) {
         let mut registered = self.registered.lock();
         match update {
             Update::Add { name, endpoint } => match proxy(endpoint) {
@@ -101,8 +101,8 @@ impl View {
 
 /// Converts an endpoint to a member entry. Returns `None` if it lacks proxy metadata.
 fn proxy(endpoint: Endpoint) -> Option<pb::Member> {
-    let about: Value = serde_json::from_str(endpoint.metadata.as_str()?).ok()?;
-    let name = about.get("name").and_then(Value::as_str).unwrap_or_default();
+    let metadata: Value = serde_json::from_str(endpoint.metadata.as_str()?).ok()?;
+    let name = metadata.get("name").and_then(Value::as_str).unwrap_or_default();
     Some(pb::Member { name: name.to_owned(), client_ur_ls: vec![endpoint.addr], ..Default::default() })
 }
 
@@ -115,32 +115,32 @@ impl Registration {
     /// Returns the endpoint manager for the resolver prefix.
     fn naming(&self) -> Result<Naming, Error> {
         let target = match &self.namespace {
-            Some(namespace) => namespace.interval(self.prefix.as_bytes(), b"").0,
+            Some(namespace) => namespace.prefix_interval(self.prefix.as_bytes(), b"").0,
             None => self.prefix.clone().into(),
         };
         Naming::new(&self.client, target)
     }
 
     fn endpoint(&self) -> Endpoint {
-        let about = serde_json::json!({ "name": host_name() }).to_string();
-        Endpoint { addr: self.address.clone(), metadata: Value::String(about) }
+        let metadata = serde_json::json!({ "name": host_name() }).to_string();
+        Endpoint { addr: self.address.clone(), metadata: Value::String(metadata) }
     }
 
     /// Keeps this proxy registered, registering again whenever its session expires.
-    pub async fn keep(self) {
+    pub async fn run(self) {
         loop {
             match self.register().await {
                 Ok(session) => {
-                    let note = Note::new(Level::Info, "registered session with lease").text("addr", &self.address);
-                    note.with("lease-ttl", self.ttl).log();
+                    let record = LogRecord::new(Level::Info, "registered session with lease").with_str("addr", &self.address);
+                    record.with("lease-ttl", self.ttl).log();
                     session.until_expired().await;
                     let text = "session expired; possible network partition or server restart";
-                    Note::new(Level::Warn, text).log();
-                    Note::new(Level::Warn, "creating a new session to rejoin").log();
+                    LogRecord::new(Level::Warn, text).log();
+                    LogRecord::new(Level::Warn, "creating a new session to rejoin").log();
                 }
-                Err(e) => Note::new(Level::Warn, "failed to create a session").text("error", &e.to_string()).log(),
+                Err(e) => LogRecord::new(Level::Warn, "failed to create a session").with_str("error", &e.to_string()).log(),
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proxies_are_known_by_their_values_alone() {
+    fn only_proxy_registrations_parse_as_members() {
         let proxy = |value: &[u8]| Endpoint::parse(value).and_then(proxy);
         let member = proxy(br#"{"Op":0,"Addr":"a:1","Metadata":"{\"name\":\"host\"}"}"#).unwrap();
         assert_eq!((member.name.as_str(), member.client_ur_ls), ("host", vec!["a:1".to_owned()]));
@@ -172,24 +172,24 @@ mod tests {
     }
 
     #[test]
-    fn proxies_come_and_go_up_to_a_limit() {
-        let view = View::new("own:1".into());
+    fn view_tracks_registrations_up_to_limit() {
+        let view = ClusterView::new("own:1".into());
         let endpoint = |addr: &str| Endpoint { addr: addr.into(), metadata: "{}".into() };
-        let add = |name: String, addr: &str| view.note(Update::Add { name: name.into(), endpoint: endpoint(addr) });
+        let add = |name: String, addr: &str| view.apply(Update::Add { name: name.into(), endpoint: endpoint(addr) });
         (0..=PROXIES_MAX).for_each(|n| add(format!("{n:05}"), "a:1"));
         assert_eq!(view.members().unwrap().len(), PROXIES_MAX);
         add("00000".into(), "b:1");
         assert_eq!(view.members().unwrap()[0].client_ur_ls, ["b:1"]);
-        view.note(Update::Delete { name: "00000".into() });
+        view.apply(Update::Delete { name: "00000".into() });
         // Overwriting a registration with a non-proxy endpoint removes it from the view.
-        view.note(Update::Add { name: "00001".into(), endpoint: Endpoint::new("a:1") });
+        view.apply(Update::Add { name: "00001".into(), endpoint: Endpoint::new("a:1") });
         assert_eq!(view.members().unwrap().len(), PROXIES_MAX - 2);
     }
 
     #[test]
-    fn members_are_shown_unless_somebody_is_advertised() {
-        assert_eq!(View::new(String::new()).members(), None);
-        let view = View::new("a:1".into());
+    fn real_members_are_listed_without_advertise_url() {
+        assert_eq!(ClusterView::new(String::new()).members(), None);
+        let view = ClusterView::new("a:1".into());
         assert_eq!(view.members().unwrap()[0].client_ur_ls, ["a:1"]);
         let other = pb::Member { name: "b".into(), ..Default::default() };
         view.registered.lock().insert("b".into(), other.clone());

@@ -144,71 +144,71 @@ pub const FLAGS: &[Flag] = &[
 ///
 /// # Errors
 /// Prints Go etcd's message for the first invalid flag and returns exit code 1.
-pub fn check(given: &Parsed) -> Result<(), Exit> {
-    let refused = |text: String| {
-        cobra::tell(text);
+pub fn check(flags: &Parsed) -> Result<(), Exit> {
+    let reject = |text: String| {
+        cobra::eprint_line(text);
         Err(Exit::code(1))
     };
     let (prefix, ttl, url) =
-        (given.text("resolver-prefix"), given.int("resolver-ttl"), given.text("advertise-client-url"));
+        (flags.text("resolver-prefix"), flags.int("resolver-ttl"), flags.text("advertise-client-url"));
     if !prefix.is_empty() && ttl < 1 {
-        return refused(format!("invalid resolver-ttl {ttl}"));
+        return reject(format!("invalid resolver-ttl {ttl}"));
     }
     if prefix.is_empty() && ttl > 0 {
-        return refused(format!("invalid resolver-prefix {}", go::quote(prefix)));
+        return reject(format!("invalid resolver-prefix {}", go::quote(prefix)));
     }
     if !prefix.is_empty() && url.is_empty() {
-        return refused(format!("invalid advertise-client-url {}", go::quote(url)));
+        return reject(format!("invalid advertise-client-url {}", go::quote(url)));
     }
-    if given.is_true("auto-tls") && given.uint("self-signed-cert-validity") == 0 {
-        return refused("selfSignedCertValidity is invalid,it should be greater than 0".into());
+    if flags.is_true("auto-tls") && flags.uint("self-signed-cert-validity") == 0 {
+        return reject("selfSignedCertValidity is invalid,it should be greater than 0".into());
     }
-    let (least, most) = (given.text("tls-min-version"), given.text("tls-max-version"));
-    for (flag, version) in [("tls-min-version", least), ("tls-max-version", most)] {
+    let (min, max) = (flags.text("tls-min-version"), flags.text("tls-max-version"));
+    for (flag, version) in [("tls-min-version", min), ("tls-max-version", max)] {
         if !version.is_empty() && tls_version(version).is_none() {
             let version = go::quote(version);
-            return refused(format!(
+            return reject(format!(
                 "{flag} is invalid: unexpected TLS version {version} (must be one of: TLS1.2, TLS1.3)"
             ));
         }
     }
-    if tls_version(most).is_some_and(|most| tls_version(least).is_some_and(|least| least > most)) {
-        return refused(format!("min version ({least}) is greater than max version ({most})"));
+    if tls_version(max).is_some_and(|max| tls_version(min).is_some_and(|min| min > max)) {
+        return reject(format!("min version ({min}) is greater than max version ({max})"));
     }
-    if tls_version(least) == Some(tls::Version::Tls13) && !given.list("listen-cipher-suites").is_empty() {
-        return refused("cipher suites cannot be configured when only TLS1.3 is enabled".into());
+    if tls_version(min) == Some(tls::Version::Tls13) && !flags.list("listen-cipher-suites").is_empty() {
+        return reject("cipher suites cannot be configured when only TLS1.3 is enabled".into());
     }
     Ok(())
 }
 
 /// Returns the value of a duration flag, treating negative values as zero.
-pub fn duration(given: &Parsed, name: &str) -> Duration {
-    Duration::from_nanos(u64::try_from(given.nanoseconds(name)).unwrap_or(0))
+pub fn duration(flags: &Parsed, name: &str) -> Duration {
+    Duration::from_nanos(u64::try_from(flags.nanoseconds(name)).unwrap_or(0))
 }
 
 /// Returns the TLS settings of the client listener, before `--auto-tls` is applied.
-pub fn listener_tls(given: &Parsed) -> tls::Settings {
-    let text = |name: &str| given.text(name).to_owned();
+pub fn listener_tls(flags: &Parsed) -> tls::Settings {
+    let text = |name: &str| flags.text(name).to_owned();
     tls::Settings {
         cert: text("cert-file"),
         key: text("key-file"),
         trusted_ca: text("trusted-ca-file"),
         crl: text("client-crl-file"),
-        min: tls_version(given.text("tls-min-version")),
-        max: tls_version(given.text("tls-max-version")),
-        suites: given.list("listen-cipher-suites").to_vec(),
+        min: tls_version(flags.text("tls-min-version")),
+        max: tls_version(flags.text("tls-max-version")),
+        suites: flags.list("listen-cipher-suites").to_vec(),
         ..tls::Settings::default()
     }
 }
 
 /// Returns the keepalive and message size settings for connections to members.
-pub fn cluster_connections(given: &Parsed) -> Config {
+pub fn cluster_connections(flags: &Parsed) -> Config {
     let defaults = Config::default();
-    let positive = |name: &str| usize::try_from(given.int(name)).ok().filter(|bytes| *bytes > 0);
+    let positive = |name: &str| usize::try_from(flags.int(name)).ok().filter(|bytes| *bytes > 0);
     Config {
-        keepalive_time: Some(duration(given, "dial-keepalive-time")).filter(|interval| !interval.is_zero()),
-        keepalive_timeout: duration(given, "dial-keepalive-timeout"),
-        keepalive_idle: given.is_true("permit-without-stream"),
+        keepalive_time: Some(duration(flags, "dial-keepalive-time")).filter(|interval| !interval.is_zero()),
+        keepalive_timeout: duration(flags, "dial-keepalive-timeout"),
+        keepalive_idle: flags.is_true("permit-without-stream"),
         send_bytes_max: positive("max-send-bytes").unwrap_or(defaults.send_bytes_max),
         recv_bytes_max: positive("max-recv-bytes").unwrap_or(defaults.recv_bytes_max),
         ..defaults
@@ -216,11 +216,11 @@ pub fn cluster_connections(given: &Parsed) -> Config {
 }
 
 /// Returns the TLS settings for connections to members, or `None` if no such flag is set.
-pub fn cluster_tls(given: &Parsed) -> Option<tls::Settings> {
-    let [cert, key, trusted_ca] = ["cert", "key", "cacert"].map(|name| given.text(name).to_owned());
-    let skip_verify = given.is_true("insecure-skip-tls-verify");
-    let said = skip_verify || [&cert, &key, &trusted_ca].iter().any(|text| !text.is_empty());
-    said.then(|| tls::Settings { cert, key, trusted_ca, skip_verify, ..tls::Settings::default() })
+pub fn cluster_tls(flags: &Parsed) -> Option<tls::Settings> {
+    let [cert, key, trusted_ca] = ["cert", "key", "cacert"].map(|name| flags.text(name).to_owned());
+    let skip_verify = flags.is_true("insecure-skip-tls-verify");
+    let is_configured = skip_verify || [&cert, &key, &trusted_ca].iter().any(|text| !text.is_empty());
+    is_configured.then(|| tls::Settings { cert, key, trusted_ca, skip_verify, ..tls::Settings::default() })
 }
 
 #[cfg(test)]
@@ -229,23 +229,23 @@ mod tests {
 
     /// Checks only the configuration, because the minimum ping interval of ten seconds is too long to wait for in a test.
     #[test]
-    fn connections_to_the_members_are_as_the_flags_say() {
-        let config = |words: &[&str]| {
-            let words: Vec<_> = words.iter().map(std::ffi::OsString::from).collect();
-            cluster_connections(&cobra::parse(&FLAGS.iter().collect::<Vec<_>>(), &words).expect("flags"))
+    fn upstream_config_follows_flags() {
+        let config = |args: &[&str]| {
+            let args: Vec<_> = args.iter().map(std::ffi::OsString::from).collect();
+            cluster_connections(&cobra::parse(&FLAGS.iter().collect::<Vec<_>>(), &args).expect("flags"))
         };
-        let silent = config(&[]);
-        assert_eq!((silent.keepalive_time, silent.keepalive_idle), (None, false));
-        assert_eq!((silent.send_bytes_max, silent.recv_bytes_max), (1_572_864, 2_147_483_647));
-        let given = config(&[
+        let defaults = config(&[]);
+        assert_eq!((defaults.keepalive_time, defaults.keepalive_idle), (None, false));
+        assert_eq!((defaults.send_bytes_max, defaults.recv_bytes_max), (1_572_864, 2_147_483_647));
+        let custom = config(&[
             "--dial-keepalive-time=11s",
             "--dial-keepalive-timeout=3s",
             "--permit-without-stream",
             "--max-send-bytes=7",
             "--max-recv-bytes=9",
         ]);
-        let pings = (given.keepalive_time, given.keepalive_timeout, given.keepalive_idle);
+        let pings = (custom.keepalive_time, custom.keepalive_timeout, custom.keepalive_idle);
         assert_eq!(pings, (Some(Duration::from_secs(11)), Duration::from_secs(3), true));
-        assert_eq!((given.send_bytes_max, given.recv_bytes_max), (7, 9));
+        assert_eq!((custom.send_bytes_max, custom.recv_bytes_max), (7, 9));
     }
 }

@@ -15,32 +15,32 @@ use tonic::Status;
 
 const KEEP_ALIVE: Method = Method { path: "/etcdserverpb.Lease/LeaseKeepAlive", repeatable: true };
 /// Maximum number of responses queued for a client. The proxy stops reading the client's requests while the queue is full.
-const ANSWERS_MAX: usize = 64;
+const RESPONSES_MAX: usize = 64;
 /// Keepalives for one lease within this window share an upstream request. It is short because a client measures the TTL from its own request.
-const TOGETHER: Duration = Duration::from_millis(100);
+const COALESCE_WINDOW: Duration = Duration::from_millis(100);
 /// An upstream stream is abandoned if a request gets no response for this long, because the member may be stalled.
-const SILENCE: Duration = Duration::from_secs(3);
-const ENDED: &str = "lease keepalive stream to the cluster was closed";
-const SILENT: &str = "lease keepalive stream to the cluster timed out";
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+const STREAM_CLOSED: &str = "lease keepalive stream to the cluster was closed";
+const STREAM_STALLED: &str = "lease keepalive stream to the cluster timed out";
 
 /// Forwards the lease keepalives of all proxy clients.
 #[derive(Debug)]
-pub struct Renewals {
+pub struct LeaseProxy {
     client: Client,
     /// One upstream stream per distinct `StreamOptions`. Each is dropped when its last client disconnects.
-    shared: Mutex<HashMap<Terms, Weak<Shared>>>,
+    shared: Mutex<HashMap<StreamOptions, Weak<SharedStream>>>,
 }
 
 /// The request metadata that must match for clients to share an upstream stream.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Terms {
+pub struct StreamOptions {
     pub token: Option<String>,
     pub leader_required: bool,
 }
 
 /// An upstream keepalive stream shared by several clients.
 #[derive(Debug)]
-struct Shared {
+struct SharedStream {
     client: Client,
     state: Mutex<State>,
 }
@@ -50,55 +50,55 @@ struct State {
     /// Sender for upstream requests, or `None` if no stream is open.
     out: Option<mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>>,
     /// When the stream last received a response.
-    heard: Option<Instant>,
+    last_response: Option<Instant>,
     /// Generation of the current stream, so that closing an old stream does not affect its successor.
-    opened: u64,
+    generation: u64,
     /// Pending requests by stream generation and lease ID, in send order, which is also response order. A response on a new stream never completes a request from an old one.
-    waiting: HashMap<(u64, i64), VecDeque<Asked>>,
+    waiting: HashMap<(u64, i64), VecDeque<PendingRenewal>>,
 }
 
 /// An upstream keepalive request and the clients waiting for its response.
 #[derive(Debug)]
-struct Asked {
-    at: Instant,
-    answers: Vec<oneshot::Sender<Outcome>>,
+struct PendingRenewal {
+    sent_at: Instant,
+    waiters: Vec<oneshot::Sender<RenewalResult>>,
 }
 
-type Outcome = Result<pb::LeaseKeepAliveResponse, Status>;
+type RenewalResult = Result<pb::LeaseKeepAliveResponse, Status>;
 
-impl Renewals {
+impl LeaseProxy {
     /// Creates a lease proxy that forwards keepalives through `client`.
-    pub fn new(client: Client) -> Arc<Renewals> {
-        Arc::new(Renewals { client, shared: Mutex::default() })
+    pub fn new(client: Client) -> Arc<LeaseProxy> {
+        Arc::new(LeaseProxy { client, shared: Mutex::default() })
     }
 
-    fn shared(&self, terms: &Terms) -> Arc<Shared> {
+    fn shared(&self, options: &StreamOptions) -> Arc<SharedStream> {
         let mut all = self.shared.lock();
         all.retain(|_, shared| shared.strong_count() > 0);
-        if let Some(shared) = all.get(terms).and_then(Weak::upgrade) {
+        if let Some(shared) = all.get(options).and_then(Weak::upgrade) {
             return shared;
         }
-        let client = self.client.with_token(terms.token.clone());
-        let client = if terms.leader_required { client.with_leader_required() } else { client };
-        let shared = Arc::new(Shared { client, state: Mutex::default() });
-        all.insert(terms.clone(), Arc::downgrade(&shared));
+        let client = self.client.with_token(options.token.clone());
+        let client = if options.leader_required { client.with_leader_required() } else { client };
+        let shared = Arc::new(SharedStream { client, state: Mutex::default() });
+        all.insert(options.clone(), Arc::downgrade(&shared));
         shared
     }
 
     /// Serves a client's keepalive stream. Responses are sent in request order.
     pub fn serve(
         &self,
-        terms: &Terms,
+        options: &StreamOptions,
         mut requests: tonic::Streaming<pb::LeaseKeepAliveRequest>,
-    ) -> ReceiverStream<Outcome> {
-        let (out, answers) = mpsc::channel(ANSWERS_MAX);
-        let shared = self.shared(terms);
+    ) -> ReceiverStream<RenewalResult> {
+        let (out, responses) = mpsc::channel(RESPONSES_MAX);
+        let shared = self.shared(options);
         tokio::spawn(async move {
             // Keep the upstream stream open until the last response, because a client that half-closes still expects it.
             let held = shared.clone();
             // The task also stops if the client disconnects while idle.
-            let (queue, queued) = mpsc::channel(ANSWERS_MAX);
-            let take = async move {
+            let (queue, queued) = mpsc::channel(RESPONSES_MAX);
+            let read_requests = async move {
                 while let Some(Ok(request)) = requests.next().await {
                     if queue.send(shared.renew(request.id)).await.is_err() {
                         return;
@@ -106,43 +106,43 @@ impl Renewals {
                 }
             };
             tokio::select! {
-                ((), ()) = async { tokio::join!(take, give(queued, &out)) } => {}
+                ((), ()) = async { tokio::join!(read_requests, send_responses(queued, &out)) } => {}
                 () = out.closed() => {}
             }
             drop(held);
         });
-        ReceiverStream::new(answers)
+        ReceiverStream::new(responses)
     }
 }
 
 /// Sends responses in request order, stopping after the first error.
-async fn give(mut queued: mpsc::Receiver<oneshot::Receiver<Outcome>>, out: &mpsc::Sender<Outcome>) {
-    while let Some(answer) = queued.recv().await {
-        let outcome = answer.await.unwrap_or_else(|_| Err(Status::unavailable(ENDED)));
-        let is_over = outcome.is_err();
-        if out.send(outcome).await.is_err() || is_over {
+async fn send_responses(mut queued: mpsc::Receiver<oneshot::Receiver<RenewalResult>>, out: &mpsc::Sender<RenewalResult>) {
+    while let Some(waiter) = queued.recv().await {
+        let result = waiter.await.unwrap_or_else(|_| Err(Status::unavailable(STREAM_CLOSED)));
+        let failed = result.is_err();
+        if out.send(result).await.is_err() || failed {
             return;
         }
     }
 }
 
-impl Shared {
+impl SharedStream {
     /// Requests a lease renewal and returns a receiver for the result. The upstream queue is bounded by the clients' in-flight requests.
-    fn renew(self: &Arc<Self>, lease: i64) -> oneshot::Receiver<Outcome> {
-        let (answer, answered) = oneshot::channel();
+    fn renew(self: &Arc<Self>, lease: i64) -> oneshot::Receiver<RenewalResult> {
+        let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         let out = self.stream(&mut state);
-        let key = (state.opened, lease);
+        let key = (state.generation, lease);
         let waiting = state.waiting.entry(key).or_default();
-        if let Some(asked) = waiting.back_mut().filter(|asked| asked.at.elapsed() < TOGETHER) {
-            asked.answers.push(answer);
+        if let Some(pending) = waiting.back_mut().filter(|pending| pending.sent_at.elapsed() < COALESCE_WINDOW) {
+            pending.waiters.push(sender);
         } else if out.send(pb::LeaseKeepAliveRequest { id: lease }).is_ok() {
-            waiting.push_back(Asked { at: Instant::now(), answers: vec![answer] });
+            waiting.push_back(PendingRenewal { sent_at: Instant::now(), waiters: vec![sender] });
         } else {
             // The stream has closed and is about to fail its waiters. Fail this request immediately.
             state.waiting.remove(&key);
         }
-        answered
+        receiver
     }
 
     fn stream(self: &Arc<Self>, state: &mut State) -> mpsc::UnboundedSender<pb::LeaseKeepAliveRequest> {
@@ -150,20 +150,20 @@ impl Shared {
             return out;
         }
         let (out, requests) = mpsc::unbounded_channel();
-        (state.out, state.heard) = (Some(out.clone()), None);
-        state.opened += 1;
-        tokio::spawn(Shared::run(Arc::downgrade(self), self.client.clone(), state.opened, requests));
+        (state.out, state.last_response) = (Some(out.clone()), None);
+        state.generation += 1;
+        tokio::spawn(SharedStream::run(Arc::downgrade(self), self.client.clone(), state.generation, requests));
         out
     }
 
     /// Dispatches upstream responses until the stream closes, stalls or has no clients left.
     async fn run(
-        shared: Weak<Shared>,
+        shared: Weak<SharedStream>,
         client: Client,
-        number: u64,
+        generation: u64,
         requests: mpsc::UnboundedReceiver<pb::LeaseKeepAliveRequest>,
     ) {
-        let answers = async {
+        let responses = async {
             let opened =
                 client.stream::<_, pb::LeaseKeepAliveResponse>(KEEP_ALIVE, UnboundedReceiverStream::new(requests));
             let mut stream = match opened.await {
@@ -172,67 +172,67 @@ impl Shared {
             };
             loop {
                 match stream.next().await {
-                    Ok(Some(response)) => shared.upgrade()?.tell(number, response),
-                    Ok(None) => return Some(Status::unavailable(ENDED)),
+                    Ok(Some(response)) => shared.upgrade()?.on_response(generation, response),
+                    Ok(None) => return Some(Status::unavailable(STREAM_CLOSED)),
                     Err(e) => return Some(Status::from(e)),
                 }
             }
         };
-        let silence = async {
+        let stall = async {
             loop {
-                tokio::time::sleep(SILENCE / 4).await;
-                if shared.upgrade()?.is_silent(number) {
-                    return Some(Status::unavailable(SILENT));
+                tokio::time::sleep(STALL_TIMEOUT / 4).await;
+                if shared.upgrade()?.is_stalled(generation) {
+                    return Some(Status::unavailable(STREAM_STALLED));
                 }
             }
         };
         let status = tokio::select! {
-            status = answers => status,
-            status = silence => status,
+            status = responses => status,
+            status = stall => status,
         };
         let Some(status) = status else { return };
         if let Some(shared) = shared.upgrade() {
-            shared.end(number, &status);
+            shared.close(generation, &status);
         }
     }
 
-    fn tell(&self, number: u64, response: pb::LeaseKeepAliveResponse) {
-        let answered = {
-            let (mut state, key) = (self.state.lock(), (number, response.id));
-            state.heard = Some(Instant::now());
-            let answered = state.waiting.get_mut(&key).and_then(VecDeque::pop_front);
+    fn on_response(&self, generation: u64, response: pb::LeaseKeepAliveResponse) {
+        let completed = {
+            let (mut state, key) = (self.state.lock(), (generation, response.id));
+            state.last_response = Some(Instant::now());
+            let completed = state.waiting.get_mut(&key).and_then(VecDeque::pop_front);
             if state.waiting.get(&key).is_some_and(VecDeque::is_empty) {
                 state.waiting.remove(&key);
             }
-            answered
+            completed
         };
-        for answer in answered.into_iter().flat_map(|asked| asked.answers) {
+        for waiter in completed.into_iter().flat_map(|pending| pending.waiters) {
             // The client may have disconnected.
-            drop(answer.send(Ok(response)));
+            drop(waiter.send(Ok(response)));
         }
     }
 
-    fn is_silent(&self, number: u64) -> bool {
+    fn is_stalled(&self, generation: u64) -> bool {
         let state = self.state.lock();
         // A member that recently responded to other requests is busy, not stalled.
-        if state.heard.is_some_and(|heard| heard.elapsed() < SILENCE) {
+        if state.last_response.is_some_and(|received_at| received_at.elapsed() < STALL_TIMEOUT) {
             return false;
         }
-        let mut oldest = state.waiting.iter().filter(|((stream, _), _)| *stream == number);
-        oldest.any(|(_, waiting)| waiting.front().is_some_and(|asked| asked.at.elapsed() >= SILENCE))
+        let mut oldest = state.waiting.iter().filter(|((stream, _), _)| *stream == generation);
+        oldest.any(|(_, waiting)| waiting.front().is_some_and(|pending| pending.sent_at.elapsed() >= STALL_TIMEOUT))
     }
 
-    fn end(&self, number: u64, status: &Status) {
+    fn close(&self, generation: u64, status: &Status) {
         let waiting = {
             let mut state = self.state.lock();
-            if state.opened == number {
+            if state.generation == generation {
                 state.out = None;
             }
-            let of_this = state.waiting.extract_if(|(stream, _), _| *stream == number);
-            of_this.flat_map(|(_, waiting)| waiting).flat_map(|asked| asked.answers).collect::<Vec<_>>()
+            let orphaned = state.waiting.extract_if(|(stream, _), _| *stream == generation);
+            orphaned.flat_map(|(_, waiting)| waiting).flat_map(|pending| pending.waiters).collect::<Vec<_>>()
         };
-        for answer in waiting {
-            drop(answer.send(Err(status.clone())));
+        for waiter in waiting {
+            drop(waiter.send(Err(status.clone())));
         }
     }
 }
@@ -243,39 +243,39 @@ mod tests {
 
     /// The closing of an upstream stream may be handled after its successor has been opened.
     #[tokio::test]
-    async fn an_old_stream_takes_nothing_from_the_next() {
-        let nobody = client::Config { endpoints: vec!["127.0.0.1:1".into()], ..Default::default() };
-        let client = Client::connect(nobody).await.expect("connecting is lazy");
-        let shared = Arc::new(Shared { client, state: Mutex::default() });
+    async fn closing_old_stream_does_not_affect_successor() {
+        let config = client::Config { endpoints: vec!["127.0.0.1:1".into()], ..Default::default() };
+        let client = Client::connect(config).await.expect("connecting is lazy");
+        let shared = Arc::new(SharedStream { client, state: Mutex::default() });
         let (ended, _) = mpsc::unbounded_channel();
-        *shared.state.lock() = State { out: Some(ended), opened: 1, ..State::default() };
-        let (answer, mut old) = oneshot::channel();
-        let asked = Asked { at: Instant::now(), answers: vec![answer] };
-        shared.state.lock().waiting.insert((1, 7), VecDeque::from([asked]));
+        *shared.state.lock() = State { out: Some(ended), generation: 1, ..State::default() };
+        let (waiter, mut old) = oneshot::channel();
+        let pending = PendingRenewal { sent_at: Instant::now(), waiters: vec![waiter] };
+        shared.state.lock().waiting.insert((1, 7), VecDeque::from([pending]));
 
         let mut new = shared.renew(7);
         let response = pb::LeaseKeepAliveResponse { id: 7, ttl: 3, ..Default::default() };
-        shared.end(1, &Status::unavailable(ENDED));
-        assert_eq!(old.try_recv().expect("an answer").expect_err("it has ended").message(), ENDED);
+        shared.close(1, &Status::unavailable(STREAM_CLOSED));
+        assert_eq!(old.try_recv().expect("result is ready").expect_err("old stream is closed").message(), STREAM_CLOSED);
         assert!(new.try_recv().is_err(), "the request on the new stream must still be pending");
-        shared.tell(2, response);
-        assert_eq!(new.try_recv().expect("an answer").expect("a renewal"), response);
+        shared.on_response(2, response);
+        assert_eq!(new.try_recv().expect("result is ready").expect("renewal succeeds"), response);
     }
 
     /// Simulates a stalled member, which accepts connections but never responds.
     #[tokio::test]
-    async fn who_waits_for_a_silent_member_is_told_to_ask_again() {
-        let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
-        let address = silent.local_addr().expect("listener has an address").to_string();
+    async fn stalled_member_fails_pending_renewals() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
+        let address = listener.local_addr().expect("listener has an address").to_string();
         let client = Client::new(&client::Config { endpoints: vec![address], ..Default::default() }).expect("a client");
-        let shared = Arc::new(Shared { client, state: Mutex::default() });
-        let (first, together) = (shared.renew(7), shared.renew(7));
+        let shared = Arc::new(SharedStream { client, state: Mutex::default() });
+        let (first, coalesced) = (shared.renew(7), shared.renew(7));
         assert_eq!(shared.state.lock().waiting[&(1, 7)].len(), 1, "simultaneous renewals share one request");
-        tokio::time::sleep(2 * TOGETHER).await;
+        tokio::time::sleep(2 * COALESCE_WINDOW).await;
         let later = shared.renew(7);
         assert_eq!(shared.state.lock().waiting[&(1, 7)].len(), 2, "a later renewal needs its own request");
-        for answer in [first, together, later] {
-            assert_eq!(answer.await.expect("an answer").expect_err("none of the cluster").message(), SILENT);
+        for waiter in [first, coalesced, later] {
+            assert_eq!(waiter.await.expect("result is sent").expect_err("renewal times out").message(), STREAM_STALLED);
         }
         assert!(shared.state.lock().out.is_none(), "the stalled stream must be discarded");
     }

@@ -4,7 +4,7 @@ use bytes::{Buf as _, Bytes};
 use http::{HeaderMap, Request, Response};
 use http_body::Frame;
 use hyper::body::Incoming;
-use rpc::metrics::{self, Inlet, Passing};
+use rpc::metrics::{self, RequestMeter, ProxyCallMetrics};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Instant;
@@ -20,65 +20,65 @@ pub fn events_coalesced(watchers: usize) {
 }
 
 /// Wraps a request body to count received messages, if the method is a known etcd RPC.
-pub fn heard(passing: Option<&Passing>, request: Request<Incoming>) -> Request<Body> {
-    let inlet = passing.map(Passing::inlet);
-    request.map(|body| match inlet {
-        Some(inlet) => Body::new(Hearing { body, inlet, messages: Messages::default() }),
+pub fn instrument_request(call_metrics: Option<&ProxyCallMetrics>, request: Request<Incoming>) -> Request<Body> {
+    let counter = call_metrics.map(ProxyCallMetrics::request_meter);
+    request.map(|body| match counter {
+        Some(counter) => Body::new(CountedRequestBody { body, counter, messages: MessageScanner::default() }),
         None => Body::new(body),
     })
 }
 
 /// Wraps a response to record its metrics and log the RPC on completion. Unknown methods have no metrics.
-pub fn counted(passing: Option<Passing>, line: Option<Line>, response: Response<Body>) -> Response<Body> {
-    if passing.is_none() && line.is_none() {
+pub fn instrument_response(call_metrics: Option<ProxyCallMetrics>, log: Option<CallLog>, response: Response<Body>) -> Response<Body> {
+    if call_metrics.is_none() && log.is_none() {
         return response;
     }
-    let mut call = Call { passing, line };
+    let mut call = CallObserver { call_metrics, log };
     if let Some(code) = code_of(response.headers()) {
         call.end(code);
     }
-    response.map(|body| Body::new(Counting { body, call, messages: Messages::default() }))
+    response.map(|body| Body::new(CountedResponseBody { body, call, messages: MessageScanner::default() }))
 }
 
 /// Logs an RPC when it finishes, for `--experimental-enable-grpc-logging`. Keys and values are not logged.
-pub struct Line {
+pub struct CallLog {
     path: String,
-    begun: Instant,
-    over: bool,
+    started: Instant,
+    finished: bool,
 }
 
-impl Line {
-    pub fn begin(path: &str) -> Line {
-        Line { path: path.to_owned(), begun: Instant::now(), over: false }
+impl CallLog {
+    pub fn begin(path: &str) -> CallLog {
+        CallLog { path: path.to_owned(), started: Instant::now(), finished: false }
     }
 
     fn end(&mut self, code: Code) {
-        if !std::mem::replace(&mut self.over, true) {
-            let took = go::format_duration(self.begun.elapsed());
+        if !std::mem::replace(&mut self.finished, true) {
+            let took = go::format_duration(self.started.elapsed());
             tracing::info!(method = self.path, code = ?code, took, "finished call");
         }
     }
 }
 
-impl Drop for Line {
+impl Drop for CallLog {
     fn drop(&mut self) {
         self.end(Code::Cancelled);
     }
 }
 
 /// The metrics and log record to update when an RPC finishes.
-struct Call {
-    passing: Option<Passing>,
-    line: Option<Line>,
+struct CallObserver {
+    call_metrics: Option<ProxyCallMetrics>,
+    log: Option<CallLog>,
 }
 
-impl Call {
+impl CallObserver {
     fn end(&mut self, code: Code) {
-        if let Some(passing) = &mut self.passing {
-            passing.end(code);
+        if let Some(call_metrics) = &mut self.call_metrics {
+            call_metrics.end(code);
         }
-        if let Some(line) = &mut self.line {
-            line.end(code);
+        if let Some(log) = &mut self.log {
+            log.end(code);
         }
     }
 }
@@ -88,50 +88,50 @@ fn code_of(fields: &HeaderMap) -> Option<Code> {
 }
 
 /// A response body that counts the gRPC messages sent.
-struct Counting {
+struct CountedResponseBody {
     body: Body,
-    call: Call,
-    messages: Messages,
+    call: CallObserver,
+    messages: MessageScanner,
 }
 
 /// A request body that counts the gRPC messages received.
-struct Hearing {
+struct CountedRequestBody {
     body: Incoming,
-    inlet: Inlet,
-    messages: Messages,
+    counter: RequestMeter,
+    messages: MessageScanner,
 }
 
 /// Tracks gRPC message boundaries in a byte stream.
 #[derive(Debug, Default)]
-struct Messages {
+struct MessageScanner {
     prefix: [u8; PREFIX],
-    has: usize,
+    prefix_len: usize,
     /// Number of bytes remaining in the current message.
-    left: usize,
+    remaining: usize,
 }
 
-impl Messages {
+impl MessageScanner {
     /// Consumes `bytes` and calls `on_message` with the length from each completed message header.
-    fn take(&mut self, mut bytes: &[u8], mut begins: impl FnMut(usize)) {
+    fn feed(&mut self, mut bytes: &[u8], mut on_message: impl FnMut(usize)) {
         while !bytes.is_empty() {
-            let skipped = self.left.min(bytes.len());
+            let skipped = self.remaining.min(bytes.len());
             bytes.advance(skipped);
-            self.left -= skipped;
-            let Some(first) = bytes.first().filter(|_| self.left == 0) else { break };
-            self.prefix[self.has] = *first;
-            self.has += 1;
+            self.remaining -= skipped;
+            let Some(first) = bytes.first().filter(|_| self.remaining == 0) else { break };
+            self.prefix[self.prefix_len] = *first;
+            self.prefix_len += 1;
             bytes.advance(1);
-            if self.has == PREFIX {
+            if self.prefix_len == PREFIX {
                 let [_, length @ ..] = self.prefix;
-                self.left = u32::from_be_bytes(length) as usize;
-                self.has = 0;
-                begins(self.left);
+                self.remaining = u32::from_be_bytes(length) as usize;
+                self.prefix_len = 0;
+                on_message(self.remaining);
             }
         }
     }
 }
 
-impl http_body::Body for Counting {
+impl http_body::Body for CountedResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -141,12 +141,12 @@ impl http_body::Body for Counting {
         if let Poll::Ready(Some(Ok(frame))) = &polled {
             if let Some(data) = frame.data_ref() {
                 let (mut messages, mut bytes) = (0, 0);
-                this.messages.take(data, |length| {
+                this.messages.feed(data, |length| {
                     messages += 1;
                     bytes += length as u64;
                 });
-                if let Some(passing) = &this.call.passing {
-                    passing.sent(messages, bytes);
+                if let Some(call_metrics) = &this.call.call_metrics {
+                    call_metrics.sent(messages, bytes);
                 }
             }
             if let Some(code) = frame.trailers_ref().and_then(code_of) {
@@ -161,7 +161,7 @@ impl http_body::Body for Counting {
     }
 }
 
-impl http_body::Body for Hearing {
+impl http_body::Body for CountedRequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -171,7 +171,7 @@ impl http_body::Body for Hearing {
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(data) = frame.data_ref()
         {
-            this.messages.take(data, |length| this.inlet.received(length));
+            this.messages.feed(data, |length| this.counter.received(length));
         }
         polled
     }
@@ -186,12 +186,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_counted_wherever_they_are_cut() {
+    fn messages_are_counted_across_chunk_boundaries() {
         let stream = [0, 0, 0, 0, 3, 1, 2, 3, 0, 0, 0, 0, 0, 1, 0, 0, 0, 1, 9];
         for size in 1..=stream.len() {
-            let mut messages = Messages::default();
+            let mut messages = MessageScanner::default();
             let mut lengths = Vec::new();
-            stream.chunks(size).for_each(|chunk| messages.take(chunk, |length| lengths.push(length)));
+            stream.chunks(size).for_each(|chunk| messages.feed(chunk, |length| lengths.push(length)));
             assert_eq!(lengths, [3, 0, 1], "{size}");
         }
     }

@@ -8,8 +8,8 @@
 //! Member lists are read without consensus, so each may be stale. The newest one defines the membership. A check that could not run is itself a finding.
 
 mod gather;
-mod judge;
-mod show;
+mod diagnose;
+mod report;
 
 pub use gather::members;
 
@@ -34,7 +34,7 @@ pub struct Member {
     pub is_learner: bool,
     pub state: Result<State, String>,
     pub hash: Option<Hash>,
-    pub web: Result<Web, String>,
+    pub scrape: Result<Scrape, String>,
 }
 
 impl Default for Member {
@@ -47,7 +47,7 @@ impl Default for Member {
             is_learner: false,
             state: Err(String::new()),
             hash: None,
-            web: Err(String::new()),
+            scrape: Err(String::new()),
         }
     }
 }
@@ -86,7 +86,7 @@ pub struct Hash {
 
 /// Data obtained by fetching a member's `/metrics`, including its clock and TLS certificate.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Web {
+pub struct Scrape {
     /// The member's clock minus the local clock, in seconds. The HTTP `Date` header has one-second resolution, so smaller offsets are not significant.
     pub clock_offset: Option<f64>,
     /// Whole days until the member's certificate expires. Negative if it has expired.
@@ -104,7 +104,7 @@ pub struct Web {
 
 /// All data that `check doctor` collected from the cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Examined {
+pub struct Diagnostics {
     pub members: Vec<Member>,
     /// Whether any endpoint returned the member list.
     pub is_listed: bool,
@@ -130,8 +130,8 @@ pub struct Finding {
     pub check: &'static str,
     /// Name or endpoint of the affected member, or empty for a cluster-wide finding.
     pub member: String,
-    pub found: String,
-    pub cure: String,
+    pub problem: String,
+    pub remedy: String,
 }
 
 /// Runs `check doctor`.
@@ -139,15 +139,15 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(Exit::arguments("check doctor command accepts no arguments"));
     }
-    let ctl = Ctl::open_to_examine(call)?;
+    let ctl = Ctl::open_quiet(call)?;
     if !matches!(ctl.display.format, Format::Simple | Format::Json) {
         return Err(Exit::feature("check doctor supports only the simple and json output formats"));
     }
-    let examined = ctl.block_on_quietly(gather::examine(&ctl));
-    let findings = judge::judge(&examined);
+    let diagnostics = ctl.block_on_quietly(gather::examine(&ctl));
+    let findings = diagnose::diagnose(&diagnostics);
     // The findings already include the hints.
-    hints::silence();
-    print(show::text(&examined, &findings, ctl.display.format == Format::Json))?;
+    hints::suppress();
+    print(report::render(&diagnostics, &findings, ctl.display.format == Format::Json))?;
     match findings.iter().any(|finding| finding.severity == Severity::Critical) {
         true => Err(Exit::code(1)),
         false => Ok(()),

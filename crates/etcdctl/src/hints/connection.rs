@@ -1,6 +1,6 @@
 //! Hints for network, protocol and TLS failures.
 
-use super::Asked;
+use super::HintContext;
 use client::{Address, Cause};
 use std::time::SystemTime;
 
@@ -8,12 +8,12 @@ use std::time::SystemTime;
 const PEER_PORT: &str = ":2380";
 
 /// Returns the cause and remedy for a connection failure.
-pub fn hint(asked: &Asked, endpoint: &str, cause: &Cause) -> String {
+pub fn hint(context: &HintContext, endpoint: &str, cause: &Cause) -> String {
     let address = Address::parse(endpoint);
     let authority = address.authority();
-    let p = asked.prefix;
+    let prefix = context.prefix;
     match cause {
-        Cause::Unresolved(why) => unresolved(authority, why),
+        Cause::Unresolved(reason) => unresolved(authority, reason),
         Cause::Refused => format!(
             "connection refused; start the member, or use an address from its --listen-client-urls: --endpoints=HOST:2379{}",
             peer_port(authority)
@@ -21,9 +21,9 @@ pub fn hint(asked: &Asked, endpoint: &str, cause: &Cause) -> String {
         Cause::NoSocket => {
             "no such socket file; use the path from the server's --listen-client-urls".into()
         }
-        Cause::Unreachable(why) => {
+        Cause::Unreachable(reason) => {
             format!(
-                "host unreachable ({why}); check the address and routing, or use another member: --endpoints=HOST:2379"
+                "host unreachable ({reason}); check the address and routing, or use another member: --endpoints=HOST:2379"
             )
         }
         Cause::DialTimeout(waited) => format!(
@@ -31,10 +31,10 @@ pub fn hint(asked: &Asked, endpoint: &str, cause: &Cause) -> String {
             go::format_duration(*waited)
         ),
         Cause::NotTls => format!(
-            "the server does not use TLS; use --endpoints=http://{authority} (without --{p}cacert, --{p}cert and --{p}key)"
+            "the server does not use TLS; use --endpoints=http://{authority} (without --{prefix}cacert, --{prefix}cert and --{prefix}key)"
         ),
-        Cause::SpeaksTls => speaks_tls(asked, authority),
-        Cause::SpeaksHttp1 => format!(
+        Cause::UnexpectedTls => tls_required(context, authority),
+        Cause::UnexpectedHttp1 => format!(
             "this HTTP server is not an etcd gRPC endpoint; use an address from a member's --listen-client-urls{}",
             peer_port(authority)
         ),
@@ -42,29 +42,29 @@ pub fn hint(asked: &Asked, endpoint: &str, cause: &Cause) -> String {
             "the server closed the connection without responding: it is not etcd, this is a peer port, or a proxy rejected the connection; use an address from a member's --listen-client-urls{}",
             peer_port(authority)
         ),
-        Cause::Mute(waited) => format!(
+        Cause::PrefaceTimeout(waited) => format!(
             "the server accepted the connection but sent nothing for {}: it is suspended, hung or not etcd; check the process, or use another member: --endpoints=HOST:2379",
             go::format_duration(*waited)
         ),
-        Cause::UnknownAuthority(shown) => unknown_authority(asked, shown.as_ref()),
-        Cause::OutOfTime(shown) => format!(
+        Cause::UnknownAuthority(cert) => unknown_authority(context, cert.as_ref()),
+        Cause::ExpiredOrNotYetValid(cert) => format!(
             "{}; replace the server's --cert-file and --key-file (no restart is needed)",
-            out_of_time("the server certificate", shown)
+            validity_problem("the server certificate", cert)
         ),
-        Cause::WrongName { host, shown } => wrong_name(host, &shown.names),
-        Cause::Alert(alert) => refused_certificate(asked, alert),
+        Cause::WrongName { host, cert } => wrong_name(host, &cert.names),
+        Cause::Alert(alert) => refused_certificate(context, alert),
         Cause::Broken(_) => {
             "the connection broke during the call: the member stopped or the network failed; check whether a write was applied before you retry it"
                 .into()
         }
-        Cause::Other(why) if why.contains("no system root certificates") => unknown_authority(asked, None),
+        Cause::Other(reason) if reason.contains("no system root certificates") => unknown_authority(context, None),
         other => format!("{}; see docs/errors.md", plain(other)),
     }
 }
 
 fn plain(cause: &Cause) -> String {
     match cause {
-        Cause::Other(why) => why.clone(),
+        Cause::Other(reason) => reason.clone(),
         other => format!("{other:?}"),
     }
 }
@@ -76,84 +76,84 @@ fn peer_port(authority: &str) -> &'static str {
     }
 }
 
-fn unresolved(authority: &str, why: &str) -> String {
+fn unresolved(authority: &str, reason: &str) -> String {
     match authority.rsplit_once(':') {
         Some((host, port)) if port.parse::<u16>().is_ok() && !host.is_empty() => {
             format!(
-                "cannot resolve {host} ({why}); check the host name and DNS, or use an IP address: --endpoints=ADDRESS:{port}"
+                "cannot resolve {host} ({reason}); check the host name and DNS, or use an IP address: --endpoints=ADDRESS:{port}"
             )
         }
-        _ => format!("the endpoint is not in HOST:PORT form ({why}); use --endpoints={authority}:2379"),
+        _ => format!("the endpoint is not in HOST:PORT form ({reason}); use --endpoints={authority}:2379"),
     }
 }
 
-fn speaks_tls(asked: &Asked, authority: &str) -> String {
-    let p = asked.prefix;
-    let ca = asked.own_file(|tls| &tls.trusted_ca).unwrap_or_else(|| "FILE".into());
-    format!("the server requires TLS; use --endpoints=https://{authority} --{p}cacert={ca}")
+fn tls_required(context: &HintContext, authority: &str) -> String {
+    let prefix = context.prefix;
+    let ca = context.tls_file(|tls| &tls.trusted_ca).unwrap_or_else(|| "FILE".into());
+    format!("the server requires TLS; use --endpoints=https://{authority} --{prefix}cacert={ca}")
 }
 
-fn unknown_authority(asked: &Asked, shown: Option<&tls::Shown>) -> String {
-    let p = asked.prefix;
-    let issuer = shown.map(|shown| shown.issuer.as_str()).filter(|issuer| !issuer.is_empty());
+fn unknown_authority(context: &HintContext, cert: Option<&tls::CertSummary>) -> String {
+    let prefix = context.prefix;
+    let issuer = cert.map(|cert| cert.issuer.as_str()).filter(|issuer| !issuer.is_empty());
     let issuer = issuer.map_or("an unnamed CA".to_owned(), go::quote);
-    match asked.own_file(|tls| &tls.trusted_ca) {
+    match context.tls_file(|tls| &tls.trusted_ca) {
         Some(file) => format!(
-            "the server certificate is signed by {issuer}, which is not in {file}; pass --{p}cacert=FILE with the CA that signed the server's --cert-file"
+            "the server certificate is signed by {issuer}, which is not in {file}; pass --{prefix}cacert=FILE with the CA that signed the server's --cert-file"
         ),
         None => format!(
-            "the server certificate is signed by {issuer}, which this system does not trust; pass --{p}cacert=FILE with the CA that signed the server's --cert-file"
+            "the server certificate is signed by {issuer}, which this system does not trust; pass --{prefix}cacert=FILE with the CA that signed the server's --cert-file"
         ),
     }
 }
 
 /// Describes a certificate that has expired or is not yet valid. `subject` starts the sentence.
-fn out_of_time(whose: &str, shown: &tls::Shown) -> String {
+fn validity_problem(subject: &str, cert: &tls::CertSummary) -> String {
     let now = SystemTime::now();
-    match now.duration_since(shown.not_after) {
+    match now.duration_since(cert.not_after) {
         Ok(past) => {
             let days = past.as_secs() / 86_400;
             format!(
-                "{whose} expired {days} days ago, at {} (valid from {})",
-                tls::time(shown.not_after),
-                tls::time(shown.not_before)
+                "{subject} expired {days} days ago, at {} (valid from {})",
+                tls::format_time(cert.not_after),
+                tls::format_time(cert.not_before)
             )
         }
         Err(_) => format!(
-            "{whose} is not valid before {}, but the current time is {}: a clock may be wrong",
-            tls::time(shown.not_before),
-            tls::time(now)
+            "{subject} is not valid before {}, but the current time is {}: a clock may be wrong",
+            tls::format_time(cert.not_before),
+            tls::format_time(now)
         ),
     }
 }
 
-fn wrong_name(host: &str, names: &tls::Names) -> String {
+fn wrong_name(host: &str, names: &tls::CertNames) -> String {
     let mut all = names.dns.clone();
     all.extend(names.ips.iter().map(ToString::to_string));
-    let (valid, typed) = match all.first() {
+    let (valid, suggestion) = match all.first() {
         None => ("no names".to_owned(), String::new()),
         Some(first) => (all.join(", "), format!("use one of those names (--endpoints=https://{first}:PORT), or ")),
     };
-    format!("the server certificate is valid for {valid}, not for {host}; {typed}reissue it with {host} as a subject alternative name")
+    format!("the server certificate is valid for {valid}, not for {host}; {suggestion}reissue it with {host} as a subject alternative name")
 }
 
 /// Returns the hint for a client certificate that is missing or that the server rejected.
-fn refused_certificate(asked: &Asked, alert: &str) -> String {
-    let p = asked.prefix;
-    let Some(file) = asked.own_file(|tls| &tls.cert) else {
+fn refused_certificate(context: &HintContext, alert: &str) -> String {
+    let prefix = context.prefix;
+    let Some(file) = context.tls_file(|tls| &tls.cert) else {
         return format!(
-            "the server requires a client certificate ({alert}); pass --{p}cert=FILE --{p}key=FILE with a certificate signed by a CA in the server's --trusted-ca-file"
+            "the server requires a client certificate ({alert}); pass --{prefix}cert=FILE --{prefix}key=FILE with a certificate signed by a CA in the server's --trusted-ca-file"
         );
     };
-    let Ok(shown) = tls::shown_by(&file) else {
-        return format!("the server rejected the client certificate {file} ({alert}); pass another with --{p}cert=FILE --{p}key=FILE");
+    let Ok(cert) = tls::read_cert_summary(&file) else {
+        return format!("the server rejected the client certificate {file} ({alert}); pass another with --{prefix}cert=FILE --{prefix}key=FILE");
     };
     let now = SystemTime::now();
-    let (whose, issuer) = (format!("the server rejected the client certificate {file}, which"), go::quote(&shown.issuer));
-    if now > shown.not_after || now < shown.not_before {
-        return format!("{} ({alert}); pass a valid certificate with --{p}cert=FILE --{p}key=FILE", out_of_time(&whose, &shown));
+    let (subject, issuer) = (format!("the server rejected the client certificate {file}, which"), go::quote(&cert.issuer));
+    if now > cert.not_after || now < cert.not_before {
+        return format!("{} ({alert}); pass a valid certificate with --{prefix}cert=FILE --{prefix}key=FILE", validity_problem(&subject, &cert));
     }
     format!(
-        "{whose} is signed by {issuer} ({alert}): either {issuer} is not in the server's --trusted-ca-file, or --client-cert-allowed-hostname, --client-crl-file or the certificate's key usage forbids it; pass another with --{p}cert=FILE --{p}key=FILE"
+        "{subject} is signed by {issuer} ({alert}): either {issuer} is not in the server's --trusted-ca-file, or --client-cert-allowed-hostname, --client-crl-file or the certificate's key usage forbids it; pass another with --{prefix}cert=FILE --{prefix}key=FILE"
     )
 }

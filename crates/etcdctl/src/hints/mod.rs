@@ -4,26 +4,26 @@
 //! hint: https://127.0.0.1:2379: the server does not use TLS; use --endpoints=http://127.0.0.1:2379
 //! ```
 //! The client records the last failure of each endpoint ([`client::Failures`]). If that does not identify the remedy (the
-//! connection was closed silently, or the call timed out), the endpoint is probed for at most [`QUESTION_TIME`]. Commands
+//! connection was closed silently, or the call timed out), the endpoint is probed for at most [`PROBE_TIMEOUT`]. Commands
 //! without a timeout (`watch`, `lock`) print their hints while they wait.
 //!
 //! Invariants: Go's lines, the exit code and standard output are unchanged, and the `Error:` line stays last. Hints are
 //! omitted where a script may parse them ([`cobra::advice`]). No password, token or value is printed.
 
-mod answer;
+mod rpc;
 mod connection;
 
 use api::pb::etcdserverpb as pb;
-use client::{Cause, Client, Config, Demand, Failure, Failures, Speaks};
+use client::{Cause, Client, Config, TlsMode, Failure, Failures, Protocol};
 use cobra::{Call, Parsed, Value};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Timeout for probing a failed endpoint. All endpoints are probed concurrently.
-const QUESTION_TIME: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Global flags that are repeated in suggested commands: endpoints, TLS settings and user.
-const REPEATED: [&str; 10] = [
+const CONNECTION_FLAGS: [&str; 10] = [
     "endpoints",
     "discovery-srv",
     "discovery-srv-name",
@@ -36,11 +36,11 @@ const REPEATED: [&str; 10] = [
     "user",
 ];
 /// Maximum number of characters of a key that a hint quotes.
-const WORD_MAX: usize = 80;
+const KEY_CHARS_MAX: usize = 80;
 
 /// The command and client settings from which hints are generated.
 #[derive(Clone, Debug, Default)]
-pub struct Asked {
+pub struct HintContext {
     /// Prefix of this client's flag names: `dest-` for a mirror's destination, otherwise empty.
     pub prefix: &'static str,
     /// The client's configuration.
@@ -50,7 +50,7 @@ pub struct Asked {
     /// The command's first argument, if it is a key.
     pub key: Option<String>,
     /// Connection flags from the command line, formatted for use in suggested commands.
-    pub typed: String,
+    pub connection_flags: String,
     /// The command timeout.
     pub timeout: Duration,
     /// Whether `--user` was given without a password.
@@ -58,18 +58,18 @@ pub struct Asked {
 }
 
 /// Hint contexts of the process's clients: normally one, and two for `make-mirror`.
-static ALL_ASKED: Mutex<Vec<Asked>> = Mutex::new(Vec::new());
+static CONTEXTS: Mutex<Vec<HintContext>> = Mutex::new(Vec::new());
 
 /// Registers a client so that hints can be printed if it fails.
-pub fn remember(asked: Asked) {
-    ALL_ASKED.lock().unwrap_or_else(PoisonError::into_inner).push(asked);
+pub fn register(context: HintContext) {
+    CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner).push(context);
 }
 
 /// Formats the connection flags from the command line for use in suggested commands, without passwords or values from the environment. Reads the flags that start with `prefix` and prints them without it.
-pub fn typed(given: &Parsed, prefix: &str) -> String {
+pub fn format_connection_flags(parsed: &Parsed, prefix: &str) -> String {
     let flag = |name: &str| {
-        let typed = format!("{prefix}{name}");
-        let value = given.value(&typed).filter(|_| given.was_given(&typed))?;
+        let flag_name = format!("{prefix}{name}");
+        let value = parsed.value(&flag_name).filter(|_| parsed.is_set(&flag_name))?;
         Some(match value {
             Value::Text(text) if name == "user" => format!(" --user={}", text.split(':').next().unwrap_or_default()),
             Value::Text(text) => format!(" --{name}={text}"),
@@ -78,23 +78,23 @@ pub fn typed(given: &Parsed, prefix: &str) -> String {
             Value::Int(_) | Value::Uint(_) | Value::Float(_) | Value::Duration(_) => return None,
         })
     };
-    REPEATED.into_iter().filter_map(flag).collect()
+    CONNECTION_FLAGS.into_iter().filter_map(flag).collect()
 }
 
 /// Returns the subcommand's name and its key argument, if it has one.
 pub fn command(call: &Call) -> (String, Option<String>) {
-    const OF_KEYS: [&str; 4] = ["get", "put", "del", "watch"];
-    let words: Vec<&str> = call.path.iter().skip(1).map(|command| command.name()).collect();
-    let command = words.join(" ");
-    let key = OF_KEYS.contains(&command.as_str()).then(|| call.arg(0));
-    let short = |key: String| if key.chars().count() > WORD_MAX { key.chars().take(WORD_MAX).collect() } else { key };
-    (command, key.map(short))
+    const KEY_COMMANDS: [&str; 4] = ["get", "put", "del", "watch"];
+    let args: Vec<&str> = call.path.iter().skip(1).map(|command| command.name()).collect();
+    let command = args.join(" ");
+    let key = KEY_COMMANDS.contains(&command.as_str()).then(|| call.arg(0));
+    let truncate = |key: String| if key.chars().count() > KEY_CHARS_MAX { key.chars().take(KEY_CHARS_MAX).collect() } else { key };
+    (command, key.map(truncate))
 }
 
 /// Hints that were already printed, so that each is printed only once.
 static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
-fn tell(hints: Vec<String>) {
+fn print_once(hints: Vec<String>) {
     let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
     for hint in hints {
         if !printed.contains(&hint) {
@@ -105,65 +105,65 @@ fn tell(hints: Vec<String>) {
 }
 
 /// Prints hints for the endpoints that are currently failing, while a command without a timeout keeps waiting.
-pub async fn print_meanwhile() {
-    if !cobra::advice::is_wanted() {
+pub async fn print_while_waiting() {
+    if !cobra::advice::is_enabled() {
         return;
     }
-    let all = ALL_ASKED.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    tell(asked_once_more(failures_of(all)).await);
+    let all = CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    print_once(probe_all(failures_of(all)).await);
 }
 
-fn failures_of(all: Vec<Asked>) -> Vec<(Asked, Failure)> {
-    let failed = |asked: Asked| asked.config.failures.list().into_iter().map(move |failure| (asked.clone(), failure));
+fn failures_of(all: Vec<HintContext>) -> Vec<(HintContext, Failure)> {
+    let failed = |context: HintContext| context.config.failures.list().into_iter().map(move |failure| (context.clone(), failure));
     all.into_iter().flat_map(failed).collect()
 }
 
 /// Prints hints for the endpoints where this process's calls failed.
 pub fn print() {
-    let all = std::mem::take(&mut *ALL_ASKED.lock().unwrap_or_else(PoisonError::into_inner));
+    let all = std::mem::take(&mut *CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner));
     let failures = failures_of(all);
-    if failures.is_empty() || !cobra::advice::is_wanted() {
+    if failures.is_empty() || !cobra::advice::is_enabled() {
         return;
     }
     // If no runtime can be created, skip the probes and use the recorded causes.
     let hints = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(asked_once_more(failures)),
-        Err(_) => failures.into_iter().filter_map(|(asked, failure)| as_known(&asked, failure)).collect(),
+        Ok(runtime) => runtime.block_on(probe_all(failures)),
+        Err(_) => failures.into_iter().filter_map(|(context, failure)| hint_without_probe(&context, failure)).collect(),
     };
-    tell(hints);
+    print_once(hints);
 }
 
 /// Probes all failed endpoints concurrently and returns their hints in the order of `failures`.
-async fn asked_once_more(failures: Vec<(Asked, Failure)>) -> Vec<String> {
-    let asking: Vec<_> = failures
+async fn probe_all(failures: Vec<(HintContext, Failure)>) -> Vec<String> {
+    let tasks: Vec<_> = failures
         .into_iter()
-        .map(|(asked, failure)| {
+        .map(|(context, failure)| {
             tokio::spawn(async move {
-                let found = Found::of(&asked, &failure).await;
-                hint(&asked, &failure.endpoint, &found).map(|hint| format!("{}: {hint}", failure.endpoint))
+                let probe = Probe::run(&context, &failure).await;
+                hint(&context, &failure.endpoint, &probe).map(|hint| format!("{}: {hint}", failure.endpoint))
             })
         })
         .collect();
     let mut hints = Vec::new();
-    for asking in asking {
+    for task in tasks {
         // The tasks are never aborted, so a join error is a panic. Skip that hint.
-        hints.extend(asking.await.ok().flatten());
+        hints.extend(task.await.ok().flatten());
     }
     hints
 }
 
-fn as_known(asked: &Asked, failure: Failure) -> Option<String> {
-    let found = Found { cause: failure.cause, status: None, responds: false };
-    hint(asked, &failure.endpoint, &found).map(|hint| format!("{}: {hint}", failure.endpoint))
+fn hint_without_probe(context: &HintContext, failure: Failure) -> Option<String> {
+    let probe = Probe { cause: failure.cause, status: None, responds: false };
+    hint(context, &failure.endpoint, &probe).map(|hint| format!("{}: {hint}", failure.endpoint))
 }
 
 /// Explains why `endpoint` failed, in the form `cause; remedy`.
-pub async fn explain(asked: &Asked, endpoint: &str) -> String {
-    let failure = asked.config.failures.list().into_iter().find(|failure| failure.endpoint == endpoint);
+pub async fn explain(context: &HintContext, endpoint: &str) -> String {
+    let failure = context.config.failures.list().into_iter().find(|failure| failure.endpoint == endpoint);
     let Some(failure) = failure else { return "request timed out; check the etcd process".to_owned() };
-    let found = Found::of(asked, &failure).await;
-    hint(asked, endpoint, &found).unwrap_or_else(|| match &found.cause {
-        Cause::Refusal { message, .. } => format!("{message}; see docs/errors.md"),
+    let probe = Probe::run(context, &failure).await;
+    hint(context, endpoint, &probe).unwrap_or_else(|| match &probe.cause {
+        Cause::Rejected { message, .. } => format!("{message}; see docs/errors.md"),
         other => format!("{other:?}; see docs/errors.md"),
     })
 }
@@ -171,56 +171,56 @@ pub async fn explain(asked: &Asked, endpoint: &str) -> String {
 /// Returns a shell command that compacts to the current revision, with the user's connection flags.
 ///
 /// The command looks up the revision when it runs, because users delete keys first and an earlier revision would retain them. The inner command has a password placeholder, because its password prompt would not be visible.
-pub fn compaction(typed: &str) -> String {
+pub fn compaction_command(connection_flags: &str) -> String {
     // `--user` is the last connection flag, so the password can be appended.
-    let password = if typed.contains(" --user=") { ":PASSWORD" } else { "" };
+    let password = if connection_flags.contains(" --user=") { ":PASSWORD" } else { "" };
     format!(
-        "etcdctl{typed} compaction $(etcdctl{typed}{password} endpoint status -w json | grep -o '\"revision\":[0-9]*' | \
+        "etcdctl{connection_flags} compaction $(etcdctl{connection_flags}{password} endpoint status -w json | grep -o '\"revision\":[0-9]*' | \
          head -1 | cut -d: -f2)"
     )
 }
 
 /// Suppresses the hints, for commands that have already reported their failures.
-pub fn silence() {
-    ALL_ASKED.lock().unwrap_or_else(PoisonError::into_inner).clear();
+pub fn suppress() {
+    CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner).clear();
 }
 
 /// A failure cause, refined by probing the endpoint.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct Probe {
     pub cause: Cause,
     pub status: Option<pb::StatusResponse>,
     /// Whether the endpoint responded to the probe, even if only by refusing it.
     pub responds: bool,
 }
 
-impl Found {
-    async fn of(asked: &Asked, failure: &Failure) -> Found {
-        let mut found = Found { cause: failure.cause.clone(), status: None, responds: false };
+impl Probe {
+    async fn run(context: &HintContext, failure: &Failure) -> Probe {
+        let mut probe = Probe { cause: failure.cause.clone(), status: None, responds: false };
         match &failure.cause {
             Cause::Closed | Cause::NotTls => {
-                if let Ok(speaks) = client::speaks(&failure.endpoint, QUESTION_TIME).await {
-                    found.cause = settled(&failure.cause, speaks, asked.speaks_tls());
+                if let Ok(protocol) = client::probe_protocol(&failure.endpoint, PROBE_TIMEOUT).await {
+                    probe.cause = refine_cause(&failure.cause, protocol, context.uses_tls());
                 }
             }
-            Cause::NoAnswer | Cause::Refusal { .. } if answer::asks_for_status(&failure.cause) => {
-                let anonymous = status(asked, &failure.endpoint, false).await;
+            Cause::NoResponse | Cause::Rejected { .. } if rpc::needs_status(&failure.cause) => {
+                let anonymous = status(context, &failure.endpoint, false).await;
                 let needs_user = anonymous.as_ref().is_err_and(|e| e.is(&api::Error::UserEmpty));
-                found.responds = needs_user || anonymous.is_ok();
-                found.status = if needs_user { status(asked, &failure.endpoint, true).await } else { anonymous }.ok();
+                probe.responds = needs_user || anonymous.is_ok();
+                probe.status = if needs_user { status(context, &failure.endpoint, true).await } else { anonymous }.ok();
             }
             _ => {}
         }
-        found
+        probe
     }
 }
 
 /// Returns a more specific cause if the server's protocol differs from the one that the client used.
-fn settled(cause: &Cause, speaks: Speaks, with_tls: bool) -> Cause {
-    match (speaks, with_tls) {
-        (Speaks::Http1, _) => Cause::SpeaksHttp1,
-        (Speaks::Plain, true) => Cause::NotTls,
-        (Speaks::Tls, false) => Cause::SpeaksTls,
+fn refine_cause(cause: &Cause, protocol: Protocol, with_tls: bool) -> Cause {
+    match (protocol, with_tls) {
+        (Protocol::Http1, _) => Cause::UnexpectedHttp1,
+        (Protocol::Plain, true) => Cause::NotTls,
+        (Protocol::Tls, false) => Cause::UnexpectedTls,
         _ => cause.clone(),
     }
 }
@@ -229,70 +229,70 @@ fn settled(cause: &Cause, speaks: Speaks, with_tls: bool) -> Cause {
 ///
 /// With auth enabled, Status requires a user, and logging in requires a leader. Only an anonymous probe can therefore
 /// show that a member without a leader is running.
-async fn status(asked: &Asked, endpoint: &str, authenticated: bool) -> Result<pb::StatusResponse, client::Error> {
+async fn status(context: &HintContext, endpoint: &str, authenticated: bool) -> Result<pb::StatusResponse, client::Error> {
     let config = Config {
         endpoints: vec![endpoint.to_owned()],
-        user: asked.config.user.clone().filter(|_| authenticated),
-        token: asked.config.token.clone().filter(|_| authenticated),
+        user: context.config.user.clone().filter(|_| authenticated),
+        token: context.config.token.clone().filter(|_| authenticated),
         observer: None,
         failures: Failures::default(),
-        ..asked.config.clone()
+        ..context.config.clone()
     };
     let request = async { Client::connect(config).await?.status(pb::StatusRequest {}).await };
-    tokio::time::timeout(QUESTION_TIME, request).await.unwrap_or(Err(client::Error::DeadlineExceeded))
+    tokio::time::timeout(PROBE_TIMEOUT, request).await.unwrap_or(Err(client::Error::DeadlineExceeded))
 }
 
 /// Returns the hint for an endpoint, or `None` if etcd's error message is sufficient.
-fn hint(asked: &Asked, endpoint: &str, found: &Found) -> Option<String> {
-    match &found.cause {
-        Cause::NoAnswer | Cause::Refusal { .. } => answer::hint(asked, found),
-        cause => Some(connection::hint(asked, endpoint, cause)),
+fn hint(context: &HintContext, endpoint: &str, probe: &Probe) -> Option<String> {
+    match &probe.cause {
+        Cause::NoResponse | Cause::Rejected { .. } => rpc::hint(context, probe),
+        cause => Some(connection::hint(context, endpoint, cause)),
     }
 }
 
-impl Asked {
+impl HintContext {
     /// Formats a suggested etcdctl command with the user's connection flags.
-    pub fn line(&self, words: &str) -> String {
-        format!("etcdctl{} {words}", self.typed)
+    pub fn command_line(&self, args: &str) -> String {
+        format!("etcdctl{} {args}", self.connection_flags)
     }
 
     /// Returns whether the client connects with TLS.
-    pub fn speaks_tls(&self) -> bool {
-        match self.config.endpoints.first().map_or(Demand::Either, |endpoint| Demand::of(endpoint)) {
-            Demand::Plain => false,
-            Demand::Tls => true,
-            Demand::Either => self.config.tls.is_some(),
+    pub fn uses_tls(&self) -> bool {
+        match self.config.endpoints.first().map_or(TlsMode::Either, |endpoint| TlsMode::of(endpoint)) {
+            TlsMode::Plain => false,
+            TlsMode::Tls => true,
+            TlsMode::Either => self.config.tls.is_some(),
         }
     }
 
-    fn own_file(&self, of: impl Fn(&tls::Settings) -> &String) -> Option<String> {
-        self.config.tls.as_ref().map(of).filter(|file| !file.is_empty()).cloned()
+    fn tls_file(&self, field: impl Fn(&tls::Settings) -> &String) -> Option<String> {
+        self.config.tls.as_ref().map(field).filter(|file| !file.is_empty()).cloned()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{compaction, typed};
+    use super::{compaction_command, format_connection_flags};
     use crate::{globals, mirror};
     use cobra::{Flag, parse};
     use std::ffi::OsString;
 
     #[test]
-    fn flags_are_typed_again_without_passwords() {
+    fn connection_flags_omit_passwords() {
         let flags: Vec<&'static Flag> = globals::FLAGS.iter().chain(mirror::FLAGS).collect();
-        let words = "--user=u:secret --password=secret --endpoints=a,b --insecure-skip-tls-verify --hex --dest-user=d:secret \
+        let args = "--user=u:secret --password=secret --endpoints=a,b --insecure-skip-tls-verify --hex --dest-user=d:secret \
                      --dest-cacert=ca";
-        let words: Vec<OsString> = words.split(' ').map(OsString::from).collect();
-        let given = parse(&flags, &words).expect("flags are valid");
-        assert_eq!(typed(&given, ""), " --endpoints=a,b --insecure-skip-tls-verify=true --user=u");
-        assert_eq!(typed(&given, "dest-"), " --cacert=ca --user=d");
+        let args: Vec<OsString> = args.split(' ').map(OsString::from).collect();
+        let parsed = parse(&flags, &args).expect("flags are valid");
+        assert_eq!(format_connection_flags(&parsed, ""), " --endpoints=a,b --insecure-skip-tls-verify=true --user=u");
+        assert_eq!(format_connection_flags(&parsed, "dest-"), " --cacert=ca --user=d");
     }
 
     #[test]
-    fn a_compaction_reads_the_revision_that_there_is_then() {
+    fn compaction_command_looks_up_current_revision() {
         let reads = "endpoint status -w json | grep -o '\"revision\":[0-9]*' | head -1 | cut -d: -f2)";
-        assert_eq!(compaction(""), format!("etcdctl compaction $(etcdctl {reads}"));
-        let typed = " --endpoints=a --user=u";
-        assert_eq!(compaction(typed), format!("etcdctl{typed} compaction $(etcdctl{typed}:PASSWORD {reads}"));
+        assert_eq!(compaction_command(""), format!("etcdctl compaction $(etcdctl {reads}"));
+        let connection_flags = " --endpoints=a --user=u";
+        assert_eq!(compaction_command(connection_flags), format!("etcdctl{connection_flags} compaction $(etcdctl{connection_flags}:PASSWORD {reads}"));
     }
 }

@@ -1,10 +1,10 @@
 //! The `fields` output format: one `"Name" : value` pair per line.
 
-use super::{Answer, alarm_name, event_type};
+use super::{Output, alarm_name, event_type};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 
-use pb::response_op::Response as Done;
+use pb::response_op::Response as OpResponse;
 use std::fmt::Display;
 
 /// Builder for output in the `fields` format.
@@ -14,14 +14,14 @@ struct Lines {
 }
 
 /// Renders a result in the `fields` format, or returns `None` if the command does not support it.
-pub fn text(answer: Answer<'_>, hex: bool) -> Option<String> {
+pub fn render(output: Output<'_>, hex: bool) -> Option<String> {
     let mut out = Lines { text: String::new(), hex };
-    match answer {
-        Answer::Get(r) => out.get(r),
-        Answer::Put(r) => out.put(r),
-        Answer::Del(r) => out.del(r),
-        Answer::Txn(r) => out.txn(r),
-        Answer::Watch(r) => {
+    match output {
+        Output::Get(r) => out.get(r),
+        Output::Put(r) => out.put(r),
+        Output::Del(r) => out.del(r),
+        Output::Txn(r) => out.txn(r),
+        Output::Watch(r) => {
             out.header(&r.header);
             for event in &r.events {
                 out.line("Type", event_type(event));
@@ -29,33 +29,33 @@ pub fn text(answer: Answer<'_>, hex: bool) -> Option<String> {
                 event.kv.iter().for_each(|kv| out.kv("", kv));
             }
         }
-        Answer::Grant(r) => {
+        Output::Grant(r) => {
             out.header(&r.header);
             out.lease("ID", r.id);
             out.line("TTL", r.ttl);
         }
-        Answer::KeepAlive(r) => {
+        Output::KeepAlive(r) => {
             out.header(&r.header);
             out.lease("ID", r.id);
             out.line("TTL", r.ttl);
         }
-        Answer::TimeToLive(r, _) => {
+        Output::TimeToLive(r, _) => {
             out.header(&r.header);
             out.lease("ID", r.id);
             out.line("TTL", r.ttl);
             out.line("GrantedTTL", r.granted_ttl);
             r.keys.iter().for_each(|key| out.line("Key", go::quote(key)));
         }
-        Answer::Leases(r) => {
+        Output::Leases(r) => {
             out.header(&r.header);
             r.leases.iter().for_each(|lease| out.lease("ID", lease.id));
         }
-        Answer::Revoke(_, r) => out.header(&r.header),
-        Answer::Members(r) => {
+        Output::Revoke(_, r) => out.header(&r.header),
+        Output::Members(r) => {
             out.header(&r.header);
             r.members.iter().for_each(|member| out.member(member));
         }
-        Answer::Alarm(r) => {
+        Output::Alarm(r) => {
             out.header(&Some(r.header.unwrap_or_default()));
             for alarm in &r.alarms {
                 out.id("MemberID", alarm.member_id);
@@ -63,7 +63,7 @@ pub fn text(answer: Answer<'_>, hex: bool) -> Option<String> {
                 out.text.push('\n');
             }
         }
-        Answer::Health(list) => {
+        Output::Health(list) => {
             for h in list {
                 out.line("Endpoint", go::quote(&h.endpoint));
                 out.line("Health", h.healthy);
@@ -72,8 +72,8 @@ pub fn text(answer: Answer<'_>, hex: bool) -> Option<String> {
                 out.text.push('\n');
             }
         }
-        Answer::Status(list) => list.iter().for_each(|(endpoint, s)| out.status(endpoint, s)),
-        Answer::HashKv(list) => {
+        Output::Status(list) => list.iter().for_each(|(endpoint, s)| out.status(endpoint, s)),
+        Output::HashKv(list) => {
             for (endpoint, h) in list {
                 out.header(&h.header);
                 out.line("Endpoint", go::quote(endpoint));
@@ -82,8 +82,8 @@ pub fn text(answer: Answer<'_>, hex: bool) -> Option<String> {
                 out.text.push('\n');
             }
         }
-        Answer::Done(_, header) => out.header(&header),
-        Answer::Role(_, r) => {
+        Output::AuthChange(_, header) => out.header(&header),
+        Output::Role(_, r) => {
             out.header(&r.header);
             for perm in &r.perm {
                 // Go prints two spaces here.
@@ -92,20 +92,20 @@ pub fn text(answer: Answer<'_>, hex: bool) -> Option<String> {
                 out.line("RangeEnd", go::quote(&perm.range_end));
             }
         }
-        Answer::Roles(r) => {
+        Output::Roles(r) => {
             out.header(&r.header);
             let roles: String = r.roles.iter().map(|role| format!(" {}", go::quote(role))).collect();
             out.text += &format!("\"Roles\" :{roles}\n");
         }
-        Answer::AuthStatus(_)
-        | Answer::User(..)
-        | Answer::Users(_)
-        | Answer::MemberAdd(_)
-        | Answer::MemberRemove(..)
-        | Answer::MemberUpdate(..)
-        | Answer::MemberPromote(..)
-        | Answer::MoveLeader(..)
-        | Answer::Downgrade(..) => return None,
+        Output::AuthStatus(_)
+        | Output::User(..)
+        | Output::Users(_)
+        | Output::MemberAdd(_)
+        | Output::MemberRemove(..)
+        | Output::MemberUpdate(..)
+        | Output::MemberPromote(..)
+        | Output::MoveLeader(..)
+        | Output::Downgrade(..) => return None,
     }
     Some(out.text)
 }
@@ -167,10 +167,10 @@ impl Lines {
         self.line("Succeeded", r.succeeded);
         for response in r.responses.iter().filter_map(|r| r.response.as_ref()) {
             match response {
-                Done::ResponseRange(r) => self.get(r),
-                Done::ResponsePut(r) => self.put(r),
-                Done::ResponseDeleteRange(r) => self.del(r),
-                Done::ResponseTxn(r) => self.txn(r),
+                OpResponse::ResponseRange(r) => self.get(r),
+                OpResponse::ResponsePut(r) => self.put(r),
+                OpResponse::ResponseDeleteRange(r) => self.del(r),
+                OpResponse::ResponseTxn(r) => self.txn(r),
             }
         }
     }

@@ -1,11 +1,11 @@
 //! The `json` output format: one line per response, as Go's `encoding/json` encodes the protobuf structs.
 
-use super::{Answer, Health};
+use super::{Output, Health};
 use api::pb::authpb::Permission;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::{Event, KeyValue};
 
-use pb::response_op::Response as Done;
+use pb::response_op::Response as OpResponse;
 
 /// Builder for a JSON object that keeps fields in insertion order.
 #[derive(Debug, Default)]
@@ -34,27 +34,27 @@ impl Object {
     }
 
     /// Adds a numeric field unless it is zero, like Go's `omitempty`.
-    fn some(self, name: &str, n: impl ToString + Default + PartialEq + Copy) -> Object {
+    fn opt_number(self, name: &str, n: impl ToString + Default + PartialEq + Copy) -> Object {
         if n == Default::default() { self } else { self.number(name, n) }
     }
 
-    fn some_text(self, name: &str, text: &str) -> Object {
+    fn opt_text(self, name: &str, text: &str) -> Object {
         if text.is_empty() { self } else { self.text(name, text) }
     }
 
-    fn some_bool(self, name: &str, yes: bool) -> Object {
-        if yes { self.raw(name, "true") } else { self }
+    fn opt_bool(self, name: &str, value: bool) -> Object {
+        if value { self.raw(name, "true") } else { self }
     }
 
-    fn some_bytes(self, name: &str, bytes: &[u8]) -> Object {
+    fn opt_bytes(self, name: &str, bytes: &[u8]) -> Object {
         if bytes.is_empty() { self } else { self.raw(name, &base64(bytes)) }
     }
 
-    fn some_list(self, name: &str, items: Vec<String>) -> Object {
+    fn opt_list(self, name: &str, items: Vec<String>) -> Object {
         if items.is_empty() { self } else { self.raw(name, &list(items)) }
     }
 
-    fn some_object(self, name: &str, object: Option<Object>) -> Object {
+    fn opt_object(self, name: &str, object: Option<Object>) -> Object {
         match object {
             Some(object) => self.raw(name, &object.finish()),
             None => self,
@@ -91,90 +91,90 @@ fn base64(bytes: &[u8]) -> String {
 }
 
 /// Renders a result as one line of JSON, without a trailing newline.
-pub fn text(answer: Answer<'_>, hex: bool) -> String {
+pub fn render(output: Output<'_>, hex: bool) -> String {
     let object = Object::default();
-    match answer {
-        Answer::Get(r) => range(r),
-        Answer::Put(r) => put(r),
-        Answer::Del(r) => del(r),
-        Answer::Txn(r) => txn(r),
-        Answer::Watch(r) => watch(r),
-        Answer::Grant(r) => {
-            object.then(flat(&r.header)).number("ID", r.id).number("TTL", r.ttl).text("Error", &r.error)
+    match output {
+        Output::Get(r) => range(r),
+        Output::Put(r) => put(r),
+        Output::Del(r) => del(r),
+        Output::Txn(r) => txn(r),
+        Output::Watch(r) => watch(r),
+        Output::Grant(r) => {
+            object.then(with_inline_header(&r.header)).number("ID", r.id).number("TTL", r.ttl).text("Error", &r.error)
         }
-        Answer::KeepAlive(r) => object.then(flat(&r.header)).number("ID", r.id).number("TTL", r.ttl),
-        Answer::TimeToLive(r, _) => {
+        Output::KeepAlive(r) => object.then(with_inline_header(&r.header)).number("ID", r.id).number("TTL", r.ttl),
+        Output::TimeToLive(r, _) => {
             let keys = if r.keys.is_empty() { "null".into() } else { list(r.keys.iter().map(|k| base64(k)).collect()) };
-            let object = object.then(flat(&r.header)).number("id", r.id).number("ttl", r.ttl);
+            let object = object.then(with_inline_header(&r.header)).number("id", r.id).number("ttl", r.ttl);
             object.number("granted-ttl", r.granted_ttl).raw("keys", &keys)
         }
-        Answer::Leases(r) => {
+        Output::Leases(r) => {
             let leases = r.leases.iter().map(|lease| Object::default().number("id", lease.id).finish()).collect();
-            object.then(flat(&r.header)).raw("leases", &list(leases))
+            object.then(with_inline_header(&r.header)).raw("leases", &list(leases))
         }
-        Answer::Revoke(_, r) => object.then(headed(&r.header)),
-        Answer::Members(r) => members(&r.header, &r.members, hex),
-        Answer::MemberRemove(_, r) => members(&r.header, &r.members, hex),
-        Answer::MemberUpdate(_, r) => members(&r.header, &r.members, hex),
-        Answer::MemberPromote(_, r) => members(&r.header, &r.members, hex),
-        Answer::MemberAdd(r) => {
+        Output::Revoke(_, r) => object.then(with_header(&r.header)),
+        Output::Members(r) => members(&r.header, &r.members, hex),
+        Output::MemberRemove(_, r) => members(&r.header, &r.members, hex),
+        Output::MemberUpdate(_, r) => members(&r.header, &r.members, hex),
+        Output::MemberPromote(_, r) => members(&r.header, &r.members, hex),
+        Output::MemberAdd(r) => {
             let object =
-                if hex { object.raw("header", &hex_header(&r.header)) } else { object.then(headed(&r.header)) };
-            let object = object.some_object("member", r.member.as_ref().map(|m| member(m, hex)));
+                if hex { object.raw("header", &hex_header(&r.header)) } else { object.then(with_header(&r.header)) };
+            let object = object.opt_object("member", r.member.as_ref().map(|m| member(m, hex)));
             with_members(object, &r.members, hex)
         }
-        Answer::MoveLeader(_, _, r) => object.then(headed(&r.header)),
-        Answer::Downgrade(_, r) => object.then(headed(&r.header)).some_text("version", &r.version),
-        Answer::Alarm(r) => {
+        Output::MoveLeader(_, _, r) => object.then(with_header(&r.header)),
+        Output::Downgrade(_, r) => object.then(with_header(&r.header)).opt_text("version", &r.version),
+        Output::Alarm(r) => {
             let alarm =
-                |a: &pb::AlarmMember| Object::default().some("memberID", a.member_id).some("alarm", a.alarm).finish();
-            object.then(headed(&r.header)).some_list("alarms", r.alarms.iter().map(alarm).collect())
+                |a: &pb::AlarmMember| Object::default().opt_number("memberID", a.member_id).opt_number("alarm", a.alarm).finish();
+            object.then(with_header(&r.header)).opt_list("alarms", r.alarms.iter().map(alarm).collect())
         }
-        Answer::Done(_, header) => object.then(headed(&header)),
-        Answer::AuthStatus(r) => {
-            object.then(headed(&r.header)).some_bool("enabled", r.enabled).some("authRevision", r.auth_revision)
+        Output::AuthChange(_, header) => object.then(with_header(&header)),
+        Output::AuthStatus(r) => {
+            object.then(with_header(&r.header)).opt_bool("enabled", r.enabled).opt_number("authRevision", r.auth_revision)
         }
-        Answer::User(_, r) => object.then(headed(&r.header)).some_list("roles", texts(&r.roles)),
-        Answer::Users(r) => object.then(headed(&r.header)).some_list("users", texts(&r.users)),
-        Answer::Roles(r) => object.then(headed(&r.header)).some_list("roles", texts(&r.roles)),
-        Answer::Role(_, r) => {
+        Output::User(_, r) => object.then(with_header(&r.header)).opt_list("roles", texts(&r.roles)),
+        Output::Users(r) => object.then(with_header(&r.header)).opt_list("users", texts(&r.users)),
+        Output::Roles(r) => object.then(with_header(&r.header)).opt_list("roles", texts(&r.roles)),
+        Output::Role(_, r) => {
             let perms = r.perm.iter().map(|perm| permission(perm).finish()).collect();
-            object.then(headed(&r.header)).some_list("perm", perms)
+            object.then(with_header(&r.header)).opt_list("perm", perms)
         }
-        Answer::Health(healths) => return list(healths.iter().map(|h| health(h).finish()).collect()),
-        Answer::Status(list) => return per_endpoint("Status", list, status),
-        Answer::HashKv(list) => return per_endpoint("HashKV", list, hash_kv),
+        Output::Health(healths) => return list(healths.iter().map(|h| health(h).finish()).collect()),
+        Output::Status(list) => return per_endpoint("Status", list, status),
+        Output::HashKv(list) => return per_endpoint("HashKV", list, hash_kv),
     }
     .finish()
 }
 
 fn header(h: &pb::ResponseHeader) -> Object {
-    let object = Object::default().some("cluster_id", h.cluster_id).some("member_id", h.member_id);
-    object.some("revision", h.revision).some("raft_term", h.raft_term)
+    let object = Object::default().opt_number("cluster_id", h.cluster_id).opt_number("member_id", h.member_id);
+    object.opt_number("revision", h.revision).opt_number("raft_term", h.raft_term)
 }
 
-fn headed(h: &Option<pb::ResponseHeader>) -> impl FnOnce(Object) -> Object {
+fn with_header(h: &Option<pb::ResponseHeader>) -> impl FnOnce(Object) -> Object {
     let header = h.as_ref().map(header);
-    move |object| object.some_object("header", header)
+    move |object| object.opt_object("header", header)
 }
 
 /// Adds the header's fields directly to the object, as in Go's lease responses.
-fn flat(h: &Option<pb::ResponseHeader>) -> impl FnOnce(Object) -> Object {
+fn with_inline_header(h: &Option<pb::ResponseHeader>) -> impl FnOnce(Object) -> Object {
     let h = h.unwrap_or_default();
     move |object| {
-        let object = object.some("cluster_id", h.cluster_id).some("member_id", h.member_id);
-        object.some("revision", h.revision).some("raft_term", h.raft_term)
+        let object = object.opt_number("cluster_id", h.cluster_id).opt_number("member_id", h.member_id);
+        object.opt_number("revision", h.revision).opt_number("raft_term", h.raft_term)
     }
 }
 
 fn kv(kv: &KeyValue) -> Object {
     Object::default()
-        .some_bytes("key", &kv.key)
-        .some("create_revision", kv.create_revision)
-        .some("mod_revision", kv.mod_revision)
-        .some("version", kv.version)
-        .some_bytes("value", &kv.value)
-        .some("lease", kv.lease)
+        .opt_bytes("key", &kv.key)
+        .opt_number("create_revision", kv.create_revision)
+        .opt_number("mod_revision", kv.mod_revision)
+        .opt_number("version", kv.version)
+        .opt_bytes("value", &kv.value)
+        .opt_number("lease", kv.lease)
 }
 
 fn kvs(kvs: &[KeyValue]) -> Vec<String> {
@@ -182,31 +182,31 @@ fn kvs(kvs: &[KeyValue]) -> Vec<String> {
 }
 
 fn range(r: &pb::RangeResponse) -> Object {
-    let object = Object::default().then(headed(&r.header)).some_list("kvs", kvs(&r.kvs));
-    object.some_bool("more", r.more).some("count", r.count)
+    let object = Object::default().then(with_header(&r.header)).opt_list("kvs", kvs(&r.kvs));
+    object.opt_bool("more", r.more).opt_number("count", r.count)
 }
 
 fn put(r: &pb::PutResponse) -> Object {
-    Object::default().then(headed(&r.header)).some_object("prev_kv", r.prev_kv.as_ref().map(kv))
+    Object::default().then(with_header(&r.header)).opt_object("prev_kv", r.prev_kv.as_ref().map(kv))
 }
 
 fn del(r: &pb::DeleteRangeResponse) -> Object {
-    Object::default().then(headed(&r.header)).some("deleted", r.deleted).some_list("prev_kvs", kvs(&r.prev_kvs))
+    Object::default().then(with_header(&r.header)).opt_number("deleted", r.deleted).opt_list("prev_kvs", kvs(&r.prev_kvs))
 }
 
 fn txn(r: &pb::TxnResponse) -> Object {
-    let object = Object::default().then(headed(&r.header)).some_bool("succeeded", r.succeeded);
+    let object = Object::default().then(with_header(&r.header)).opt_bool("succeeded", r.succeeded);
     let responses = r.responses.iter().map(|response| {
-        let done = match &response.response {
-            Some(Done::ResponseRange(r)) => Object::default().raw("response_range", &range(r).finish()),
-            Some(Done::ResponsePut(r)) => Object::default().raw("response_put", &put(r).finish()),
-            Some(Done::ResponseDeleteRange(r)) => Object::default().raw("response_delete_range", &del(r).finish()),
-            Some(Done::ResponseTxn(r)) => Object::default().raw("response_txn", &txn(r).finish()),
+        let inner = match &response.response {
+            Some(OpResponse::ResponseRange(r)) => Object::default().raw("response_range", &range(r).finish()),
+            Some(OpResponse::ResponsePut(r)) => Object::default().raw("response_put", &put(r).finish()),
+            Some(OpResponse::ResponseDeleteRange(r)) => Object::default().raw("response_delete_range", &del(r).finish()),
+            Some(OpResponse::ResponseTxn(r)) => Object::default().raw("response_txn", &txn(r).finish()),
             None => return "{\"Response\":null}".to_owned(),
         };
-        Object::default().raw("Response", &done.finish()).finish()
+        Object::default().raw("Response", &inner.finish()).finish()
     });
-    object.some_list("responses", responses.collect())
+    object.opt_list("responses", responses.collect())
 }
 
 fn watch(r: &pb::WatchResponse) -> Object {
@@ -226,8 +226,8 @@ fn watch(r: &pb::WatchResponse) -> Object {
 }
 
 fn event(e: &Event) -> Object {
-    let object = Object::default().some("type", e.r#type).some_object("kv", e.kv.as_ref().map(kv));
-    object.some_object("prev_kv", e.prev_kv.as_ref().map(kv))
+    let object = Object::default().opt_number("type", e.r#type).opt_object("kv", e.kv.as_ref().map(kv));
+    object.opt_object("prev_kv", e.prev_kv.as_ref().map(kv))
 }
 
 fn hex_header(h: &Option<pb::ResponseHeader>) -> String {
@@ -235,19 +235,19 @@ fn hex_header(h: &Option<pb::ResponseHeader>) -> String {
     Object::default()
         .text("cluster_id", &format!("{:x}", h.cluster_id))
         .text("member_id", &format!("{:x}", h.member_id))
-        .some("revision", h.revision)
-        .some("raft_term", h.raft_term)
+        .opt_number("revision", h.revision)
+        .opt_number("raft_term", h.raft_term)
         .finish()
 }
 
 fn members(h: &Option<pb::ResponseHeader>, members: &[pb::Member], hex: bool) -> Object {
-    let object = if hex { Object::default().raw("header", &hex_header(h)) } else { Object::default().then(headed(h)) };
+    let object = if hex { Object::default().raw("header", &hex_header(h)) } else { Object::default().then(with_header(h)) };
     with_members(object, members, hex)
 }
 
 fn with_members(object: Object, members: &[pb::Member], hex: bool) -> Object {
     let items: Vec<String> = members.iter().map(|m| member(m, hex).finish()).collect();
-    if hex { object.raw("members", &list(items)) } else { object.some_list("members", items) }
+    if hex { object.raw("members", &list(items)) } else { object.opt_list("members", items) }
 }
 
 fn texts(texts: &[String]) -> Vec<String> {
@@ -255,20 +255,20 @@ fn texts(texts: &[String]) -> Vec<String> {
 }
 
 fn permission(perm: &Permission) -> Object {
-    let object = Object::default().some("permType", perm.perm_type);
-    object.some_bytes("key", &perm.key).some_bytes("range_end", &perm.range_end)
+    let object = Object::default().opt_number("permType", perm.perm_type);
+    object.opt_bytes("key", &perm.key).opt_bytes("range_end", &perm.range_end)
 }
 
 fn member(m: &pb::Member, hex: bool) -> Object {
     let object = match hex {
         true => Object::default().text("ID", &format!("{:x}", m.id)),
-        false => Object::default().some("ID", m.id),
+        false => Object::default().opt_number("ID", m.id),
     };
     object
-        .some_text("name", &m.name)
-        .some_list("peerURLs", texts(&m.peer_ur_ls))
-        .some_list("clientURLs", texts(&m.client_ur_ls))
-        .some_bool("isLearner", m.is_learner)
+        .opt_text("name", &m.name)
+        .opt_list("peerURLs", texts(&m.peer_ur_ls))
+        .opt_list("clientURLs", texts(&m.client_ur_ls))
+        .opt_bool("isLearner", m.is_learner)
 }
 
 fn health(h: &Health) -> Object {
@@ -276,46 +276,46 @@ fn health(h: &Health) -> Object {
         .text("endpoint", &h.endpoint)
         .number("health", h.healthy)
         .text("took", &go::format_duration(h.took))
-        .some_text("error", &h.error)
+        .opt_text("error", &h.error)
 }
 
-fn per_endpoint<R>(name: &str, answers: &[(String, R)], object: impl Fn(&R) -> Object) -> String {
-    if answers.is_empty() {
+fn per_endpoint<R>(name: &str, responses: &[(String, R)], object: impl Fn(&R) -> Object) -> String {
+    if responses.is_empty() {
         return "null".to_owned();
     }
-    let item = |(endpoint, answer): &(String, R)| {
-        Object::default().text("Endpoint", endpoint).raw(name, &object(answer).finish()).finish()
+    let item = |(endpoint, response): &(String, R)| {
+        Object::default().text("Endpoint", endpoint).raw(name, &object(response).finish()).finish()
     };
-    list(answers.iter().map(item).collect())
+    list(responses.iter().map(item).collect())
 }
 
 fn status(s: &pb::StatusResponse) -> Object {
     let downgrade = s
         .downgrade_info
         .as_ref()
-        .map(|d| Object::default().some_bool("enabled", d.enabled).some_text("targetVersion", &d.target_version));
+        .map(|d| Object::default().opt_bool("enabled", d.enabled).opt_text("targetVersion", &d.target_version));
     Object::default()
-        .then(headed(&s.header))
-        .some_text("version", &s.version)
-        .some("dbSize", s.db_size)
-        .some("leader", s.leader)
-        .some("raftIndex", s.raft_index)
-        .some("raftTerm", s.raft_term)
-        .some("raftAppliedIndex", s.raft_applied_index)
-        .some_list("errors", s.errors.iter().map(|e| go::json_string(e)).collect())
-        .some("dbSizeInUse", s.db_size_in_use)
-        .some_bool("isLearner", s.is_learner)
-        .some_text("storageVersion", &s.storage_version)
-        .some("dbSizeQuota", s.db_size_quota)
-        .some_object("downgradeInfo", downgrade)
+        .then(with_header(&s.header))
+        .opt_text("version", &s.version)
+        .opt_number("dbSize", s.db_size)
+        .opt_number("leader", s.leader)
+        .opt_number("raftIndex", s.raft_index)
+        .opt_number("raftTerm", s.raft_term)
+        .opt_number("raftAppliedIndex", s.raft_applied_index)
+        .opt_list("errors", s.errors.iter().map(|e| go::json_string(e)).collect())
+        .opt_number("dbSizeInUse", s.db_size_in_use)
+        .opt_bool("isLearner", s.is_learner)
+        .opt_text("storageVersion", &s.storage_version)
+        .opt_number("dbSizeQuota", s.db_size_quota)
+        .opt_object("downgradeInfo", downgrade)
 }
 
 fn hash_kv(h: &pb::HashKvResponse) -> Object {
     Object::default()
-        .then(headed(&h.header))
-        .some("hash", h.hash)
-        .some("compact_revision", h.compact_revision)
-        .some("hash_revision", h.hash_revision)
+        .then(with_header(&h.header))
+        .opt_number("hash", h.hash)
+        .opt_number("compact_revision", h.compact_revision)
+        .opt_number("hash_revision", h.hash_revision)
 }
 
 #[cfg(test)]
@@ -334,7 +334,7 @@ mod tests {
     fn zero_fields_are_left_out() {
         assert_eq!(range(&pb::RangeResponse::default()).finish(), "{}");
         assert_eq!(
-            text(Answer::Watch(&pb::WatchResponse::default()), false),
+            render(Output::Watch(&pb::WatchResponse::default()), false),
             r#"{"Header":{},"Events":null,"CompactRevision":0,"Canceled":false,"Created":false,"CancelReason":""}"#
         );
     }

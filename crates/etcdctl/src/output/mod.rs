@@ -25,7 +25,7 @@ pub enum Format {
 
 /// Prints responses according to the output flags.
 #[derive(Clone, Copy, Debug)]
-pub struct Display {
+pub struct Printer {
     pub format: Format,
     pub hex: bool,
     /// Whether to omit keys (`get --print-value-only`).
@@ -43,7 +43,7 @@ pub struct Health {
 
 /// The result of a command, to be printed in the selected format.
 #[derive(Clone, Copy, Debug)]
-pub enum Answer<'a> {
+pub enum Output<'a> {
     Get(&'a pb::RangeResponse),
     Put(&'a pb::PutResponse),
     Del(&'a pb::DeleteRangeResponse),
@@ -71,16 +71,16 @@ pub enum Answer<'a> {
     Role(&'a str, &'a pb::AuthRoleGetResponse),
     Roles(&'a pb::AuthRoleListResponse),
     /// A user or role change: the message for the `simple` format, and the header, which is the response's only field.
-    Done(&'a str, Option<pb::ResponseHeader>),
+    AuthChange(&'a str, Option<pb::ResponseHeader>),
 }
 
-impl Display {
+impl Printer {
     /// Creates a printer from `--write-out` and `--hex`.
     ///
     /// # Errors
     /// Exits with code 4 for an unknown format.
-    pub fn from_flags(given: &Parsed) -> Result<Display, Exit> {
-        let format = match given.text("write-out") {
+    pub fn from_flags(parsed: &Parsed) -> Result<Printer, Exit> {
+        let format = match parsed.text("write-out") {
             "simple" => Format::Simple,
             "fields" => Format::Fields,
             "json" => Format::Json,
@@ -88,20 +88,20 @@ impl Display {
             "table" => Format::Table,
             _ => return Err(Exit::feature("unsupported output format")),
         };
-        Ok(Display { format, hex: given.is_true("hex"), value_only: false })
+        Ok(Printer { format, hex: parsed.is_true("hex"), value_only: false })
     }
 
     /// Prints a command's result to standard output.
     ///
     /// # Errors
     /// Exits with code 4 if the command does not support the format. Also fails if standard output cannot be written.
-    pub fn show(&self, answer: Answer<'_>) -> Result<(), Exit> {
+    pub fn print(&self, output: Output<'_>) -> Result<(), Exit> {
         let bytes = match self.format {
-            Format::Simple => simple::text(answer, self),
-            Format::Fields => fields::text(answer, self.hex).ok_or_else(|| unsupported("fields"))?.into_bytes(),
-            Format::Json => (json::text(answer, self.hex) + "\n").into_bytes(),
-            Format::Protobuf => protobuf(answer)?,
-            Format::Table => table(answer)?.into_bytes(),
+            Format::Simple => simple::render(output, self),
+            Format::Fields => fields::render(output, self.hex).ok_or_else(|| unsupported("fields"))?.into_bytes(),
+            Format::Json => (json::render(output, self.hex) + "\n").into_bytes(),
+            Format::Protobuf => protobuf(output)?,
+            Format::Table => table(output)?.into_bytes(),
         };
         print(bytes)
     }
@@ -111,50 +111,50 @@ fn unsupported(format: &str) -> Exit {
     Exit::feature(format!("{format} not supported as output format"))
 }
 
-fn protobuf(answer: Answer<'_>) -> Result<Vec<u8>, Exit> {
+fn protobuf(output: Output<'_>) -> Result<Vec<u8>, Exit> {
     let header = |header: &Option<pb::ResponseHeader>| header.as_ref().map(|h| h.encode_to_vec()).unwrap_or_default();
-    Ok(match answer {
-        Answer::Get(r) => r.encode_to_vec(),
-        Answer::Put(r) => r.encode_to_vec(),
-        Answer::Del(r) => r.encode_to_vec(),
-        Answer::Txn(r) => r.encode_to_vec(),
-        Answer::Watch(r) => {
+    Ok(match output {
+        Output::Get(r) => r.encode_to_vec(),
+        Output::Put(r) => r.encode_to_vec(),
+        Output::Del(r) => r.encode_to_vec(),
+        Output::Txn(r) => r.encode_to_vec(),
+        Output::Watch(r) => {
             pb::WatchResponse { watch_id: 0, cancel_reason: String::new(), ..r.clone() }.encode_to_vec()
         }
-        Answer::Grant(r) => header(&r.header),
-        Answer::KeepAlive(r) => header(&r.header),
-        Answer::TimeToLive(r, _) => header(&r.header),
-        Answer::Leases(r) => header(&r.header),
-        Answer::Revoke(..) => {
+        Output::Grant(r) => header(&r.header),
+        Output::KeepAlive(r) => header(&r.header),
+        Output::TimeToLive(r, _) => header(&r.header),
+        Output::Leases(r) => header(&r.header),
+        Output::Revoke(..) => {
             return Err(Exit::feature("marshal unsupported for type *etcdserverpb.LeaseRevokeResponse ()"));
         }
-        Answer::Members(r) => r.encode_to_vec(),
-        Answer::MemberAdd(r) => r.encode_to_vec(),
-        Answer::MemberRemove(_, r) => r.encode_to_vec(),
-        Answer::MemberUpdate(_, r) => r.encode_to_vec(),
-        Answer::MemberPromote(_, r) => r.encode_to_vec(),
-        Answer::MoveLeader(_, _, r) => r.encode_to_vec(),
-        Answer::Downgrade(_, r) => r.encode_to_vec(),
-        Answer::Alarm(r) => r.encode_to_vec(),
-        Answer::AuthStatus(r) => r.encode_to_vec(),
-        Answer::User(_, r) => r.encode_to_vec(),
-        Answer::Users(r) => r.encode_to_vec(),
-        Answer::Role(_, r) => r.encode_to_vec(),
-        Answer::Roles(r) => r.encode_to_vec(),
+        Output::Members(r) => r.encode_to_vec(),
+        Output::MemberAdd(r) => r.encode_to_vec(),
+        Output::MemberRemove(_, r) => r.encode_to_vec(),
+        Output::MemberUpdate(_, r) => r.encode_to_vec(),
+        Output::MemberPromote(_, r) => r.encode_to_vec(),
+        Output::MoveLeader(_, _, r) => r.encode_to_vec(),
+        Output::Downgrade(_, r) => r.encode_to_vec(),
+        Output::Alarm(r) => r.encode_to_vec(),
+        Output::AuthStatus(r) => r.encode_to_vec(),
+        Output::User(_, r) => r.encode_to_vec(),
+        Output::Users(r) => r.encode_to_vec(),
+        Output::Role(_, r) => r.encode_to_vec(),
+        Output::Roles(r) => r.encode_to_vec(),
         // All header-only responses have the same encoding.
-        Answer::Done(_, header) => pb::AuthUserAddResponse { header }.encode_to_vec(),
-        Answer::Health(_) | Answer::Status(_) | Answer::HashKv(_) => return Err(unsupported("protobuf")),
+        Output::AuthChange(_, header) => pb::AuthUserAddResponse { header }.encode_to_vec(),
+        Output::Health(_) | Output::Status(_) | Output::HashKv(_) => return Err(unsupported("protobuf")),
     })
 }
 
-fn table(answer: Answer<'_>) -> Result<String, Exit> {
-    let (headers, rows): (&[&str], _) = match answer {
-        Answer::Members(r) => (
+fn table(output: Output<'_>) -> Result<String, Exit> {
+    let (headers, rows): (&[&str], _) = match output {
+        Output::Members(r) => (
             &["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"],
             r.members.iter().map(simple::member_row).collect::<Vec<_>>(),
         ),
-        Answer::Health(list) => (&["endpoint", "health", "took", "error"], list.iter().map(health_row).collect()),
-        Answer::Status(list) => (
+        Output::Health(list) => (&["endpoint", "health", "took", "error"], list.iter().map(health_row).collect()),
+        Output::Status(list) => (
             &[
                 "endpoint",
                 "ID",
@@ -175,7 +175,7 @@ fn table(answer: Answer<'_>) -> Result<String, Exit> {
             ],
             list.iter().map(simple::status_row).collect(),
         ),
-        Answer::HashKv(list) => (&["endpoint", "hash", "hash_revision"], list.iter().map(simple::hash_row).collect()),
+        Output::HashKv(list) => (&["endpoint", "hash", "hash_revision"], list.iter().map(simple::hash_row).collect()),
         _ => return Err(unsupported("table")),
     };
     Ok(etcdutl::table::draw(headers, &rows))

@@ -1,29 +1,29 @@
 //! The `simple` output format, meant for people and for tools such as `cut`.
 
-use super::{Answer, Display, Health, alarm_name, event_type};
+use super::{Output, Printer, Health, alarm_name, event_type};
 use api::pb::authpb::{Permission, permission::Type};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use client::prefix_end;
 
-use pb::response_op::Response as Done;
+use pb::response_op::Response as OpResponse;
 
 /// Renders a result in the `simple` format. Returns bytes, because keys and values need not be UTF-8.
-pub fn text(answer: Answer<'_>, display: &Display) -> Vec<u8> {
+pub fn render(output: Output<'_>, display: &Printer) -> Vec<u8> {
     let mut out = Vec::new();
-    match answer {
-        Answer::Get(r) => get(&mut out, r, display),
-        Answer::Put(r) => put(&mut out, r, display.hex),
-        Answer::Del(r) => del(&mut out, r, display.hex),
-        Answer::Txn(r) => txn(&mut out, r, display),
-        Answer::Watch(r) => watch(&mut out, r, display.hex),
-        Answer::Role(name, r) => role(&mut out, name, r),
+    match output {
+        Output::Get(r) => get(&mut out, r, display),
+        Output::Put(r) => put(&mut out, r, display.hex),
+        Output::Del(r) => del(&mut out, r, display.hex),
+        Output::Txn(r) => txn(&mut out, r, display),
+        Output::Watch(r) => watch(&mut out, r, display.hex),
+        Output::Role(name, r) => role(&mut out, name, r),
         other => out.extend_from_slice(lines(other).as_bytes()),
     }
     out
 }
 
-fn get(out: &mut Vec<u8>, r: &pb::RangeResponse, display: &Display) {
+fn get(out: &mut Vec<u8>, r: &pb::RangeResponse, display: &Printer) {
     for kv in &r.kvs {
         if !display.value_only {
             bytes(out, &kv.key, display.hex);
@@ -44,15 +44,15 @@ fn del(out: &mut Vec<u8>, r: &pb::DeleteRangeResponse, hex: bool) {
     r.prev_kvs.iter().for_each(|kv| pair(out, kv, hex));
 }
 
-fn txn(out: &mut Vec<u8>, r: &pb::TxnResponse, display: &Display) {
+fn txn(out: &mut Vec<u8>, r: &pb::TxnResponse, display: &Printer) {
     out.extend_from_slice(if r.succeeded { b"SUCCESS\n" } else { b"FAILURE\n" });
     for response in r.responses.iter().filter_map(|r| r.response.as_ref()) {
         out.push(b'\n');
         match response {
-            Done::ResponseRange(r) => get(out, r, display),
-            Done::ResponsePut(r) => put(out, r, display.hex),
-            Done::ResponseDeleteRange(r) => del(out, r, display.hex),
-            Done::ResponseTxn(r) => txn(out, r, display),
+            OpResponse::ResponseRange(r) => get(out, r, display),
+            OpResponse::ResponsePut(r) => put(out, r, display.hex),
+            OpResponse::ResponseDeleteRange(r) => del(out, r, display.hex),
+            OpResponse::ResponseTxn(r) => txn(out, r, display),
         }
     }
 }
@@ -83,45 +83,45 @@ fn bytes(out: &mut Vec<u8>, bytes: &[u8], hex: bool) {
     out.push(b'\n');
 }
 
-fn lines(answer: Answer<'_>) -> String {
+fn lines(output: Output<'_>) -> String {
     let cluster = |header: &Option<pb::ResponseHeader>| header.as_ref().map_or(0, |h| h.cluster_id);
-    match answer {
-        Answer::Grant(r) => format!("lease {:016x} granted with TTL({}s)\n", r.id, r.ttl),
-        Answer::Revoke(id, _) => format!("lease {id:016x} revoked\n"),
-        Answer::KeepAlive(r) if r.ttl <= 0 => format!("lease {:016x} expired or revoked.\n", r.id),
-        Answer::KeepAlive(r) => format!("lease {:016x} keepalived with TTL({})\n", r.id, r.ttl),
-        Answer::TimeToLive(r, keys) => time_to_live(r, keys),
-        Answer::Leases(r) => {
+    match output {
+        Output::Grant(r) => format!("lease {:016x} granted with TTL({}s)\n", r.id, r.ttl),
+        Output::Revoke(id, _) => format!("lease {id:016x} revoked\n"),
+        Output::KeepAlive(r) if r.ttl <= 0 => format!("lease {:016x} expired or revoked.\n", r.id),
+        Output::KeepAlive(r) => format!("lease {:016x} keepalived with TTL({})\n", r.id, r.ttl),
+        Output::TimeToLive(r, keys) => time_to_live(r, keys),
+        Output::Leases(r) => {
             let ids: String = r.leases.iter().map(|lease| format!("{:016x}\n", lease.id)).collect();
             format!("found {} leases\n{ids}", r.leases.len())
         }
-        Answer::Members(r) => r.members.iter().map(|m| member_row(m).join(", ") + "\n").collect(),
-        Answer::MemberAdd(r) => {
+        Output::Members(r) => r.members.iter().map(|m| member_row(m).join(", ") + "\n").collect(),
+        Output::MemberAdd(r) => {
             let member = r.member.clone().unwrap_or_default();
-            let how = if member.is_learner { "added as learner to" } else { "added to" };
-            format!("Member {:16x} {how} cluster {:16x}\n", member.id, cluster(&r.header))
+            let verb = if member.is_learner { "added as learner to" } else { "added to" };
+            format!("Member {:16x} {verb} cluster {:16x}\n", member.id, cluster(&r.header))
         }
-        Answer::MemberRemove(id, r) => format!("Member {id:16x} removed from cluster {:16x}\n", cluster(&r.header)),
-        Answer::MemberUpdate(id, r) => format!("Member {id:16x} updated in cluster {:16x}\n", cluster(&r.header)),
-        Answer::MemberPromote(id, r) => format!("Member {id:16x} promoted in cluster {:16x}\n", cluster(&r.header)),
-        Answer::MoveLeader(from, to, _) => format!("Leadership transferred from {from:x} to {to:x}\n"),
-        Answer::Downgrade(what, r) => format!("Downgrade {what} success, cluster version {}\n", r.version),
-        Answer::Alarm(r) => {
+        Output::MemberRemove(id, r) => format!("Member {id:16x} removed from cluster {:16x}\n", cluster(&r.header)),
+        Output::MemberUpdate(id, r) => format!("Member {id:16x} updated in cluster {:16x}\n", cluster(&r.header)),
+        Output::MemberPromote(id, r) => format!("Member {id:16x} promoted in cluster {:16x}\n", cluster(&r.header)),
+        Output::MoveLeader(from, to, _) => format!("Leadership transferred from {from:x} to {to:x}\n"),
+        Output::Downgrade(action, r) => format!("Downgrade {action} success, cluster version {}\n", r.version),
+        Output::Alarm(r) => {
             let line = |a: &pb::AlarmMember| format!("memberID:{} alarm:{}\n", a.member_id, alarm_name(a.alarm));
             r.alarms.iter().map(line).collect()
         }
-        Answer::Health(list) => list.iter().filter(|h| h.healthy).map(healthy).collect(),
-        Answer::Status(list) => list.iter().map(|s| status_row(s).join(", ") + "\n").collect(),
-        Answer::HashKv(list) => list.iter().map(|h| hash_row(h).join(", ") + "\n").collect(),
-        Answer::AuthStatus(r) => format!("Authentication Status: {}\nAuthRevision: {}\n", r.enabled, r.auth_revision),
-        Answer::User(name, r) => {
+        Output::Health(list) => list.iter().filter(|h| h.healthy).map(healthy).collect(),
+        Output::Status(list) => list.iter().map(|s| status_row(s).join(", ") + "\n").collect(),
+        Output::HashKv(list) => list.iter().map(|h| hash_row(h).join(", ") + "\n").collect(),
+        Output::AuthStatus(r) => format!("Authentication Status: {}\nAuthRevision: {}\n", r.enabled, r.auth_revision),
+        Output::User(name, r) => {
             let roles: String = r.roles.iter().map(|role| format!(" {role}")).collect();
             format!("User: {name}\nRoles:{roles}\n")
         }
-        Answer::Users(r) => r.users.iter().map(|user| format!("{user}\n")).collect(),
-        Answer::Roles(r) => r.roles.iter().map(|role| format!("{role}\n")).collect(),
-        Answer::Done(line, _) => format!("{line}\n"),
-        Answer::Get(_) | Answer::Put(_) | Answer::Del(_) | Answer::Txn(_) | Answer::Watch(_) | Answer::Role(..) => {
+        Output::Users(r) => r.users.iter().map(|user| format!("{user}\n")).collect(),
+        Output::Roles(r) => r.roles.iter().map(|role| format!("{role}\n")).collect(),
+        Output::AuthChange(line, _) => format!("{line}\n"),
+        Output::Get(_) | Output::Put(_) | Output::Del(_) | Output::Txn(_) | Output::Watch(_) | Output::Role(..) => {
             String::new()
         }
     }
@@ -185,7 +185,7 @@ pub fn member_row(m: &pb::Member) -> Vec<String> {
 /// Formats an endpoint's status as a row of 16 columns.
 pub fn status_row((endpoint, s): &(String, pb::StatusResponse)) -> Vec<String> {
     let member = s.header.as_ref().map_or(0, |h| h.member_id);
-    let size = |n: i64| go::bytes_text(u64::try_from(n).unwrap_or(0));
+    let size = |n: i64| go::format_bytes(u64::try_from(n).unwrap_or(0));
     let unused = match s.db_size {
         0 => 100,
         all => 100 - s.db_size_in_use.saturating_mul(100) / all,

@@ -4,7 +4,7 @@ use super::print;
 use crate::file;
 use bolt::{Db, Fill, Options, View};
 use bytes::Bytes;
-use cobra::{Call, Exit, Flag, Kind, Parsed, tell};
+use cobra::{Call, Exit, Flag, Kind, Parsed, eprint_line};
 use disk::RealDisk;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 const BUCKET: &[u8] = b"bench";
 /// Minimum duration of the read benchmark.
-const READING: Duration = Duration::from_secs(1);
+const READ_DURATION_MIN: Duration = Duration::from_secs(1);
 /// Size of the number at the start of each key, in bytes.
 const NUMBER_BYTES: usize = 4;
 
@@ -44,7 +44,7 @@ enum Order {
     Random,
 }
 
-struct Plan {
+struct BenchOptions {
     writes: Order,
     reads: Order,
     count: u64,
@@ -56,32 +56,32 @@ struct Plan {
 }
 
 /// Operation count and duration of one benchmark phase.
-struct Measured {
+struct BenchResult {
     operations: u64,
     took: Duration,
 }
 
 /// Runs `bench`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
-    let plan = Plan::from_flags(&call.given)?;
-    let path = match call.given.text("path") {
+    let bench = BenchOptions::from_flags(&call.parsed)?;
+    let path = match call.parsed.text("path") {
         "" => temporary_path()?,
         path => PathBuf::from(path),
     };
     // Unlike bbolt, never delete a file that had contents before.
-    let keeps = call.given.is_true("work") || path.metadata().is_ok_and(|file| file.len() > 0);
+    let keeps = call.parsed.is_true("work") || path.metadata().is_ok_and(|file| file.len() > 0);
     if keeps {
-        tell(format!("work: {}", path.display()));
+        eprint_line(format!("work: {}", path.display()));
     }
-    let outcome = measure(&plan, &path, call.given.is_true("no-sync"));
+    let outcome = measure(&bench, &path, call.parsed.is_true("no-sync"));
     if !keeps {
         // A failure to remove the scratch file does not invalidate the results.
         let _ = std::fs::remove_file(&path);
     }
-    let (writes, reads) = outcome.map_err(file::failed)?;
-    match call.given.is_true("gobench-output") {
-        true => print([writes.as_go("BenchmarkWrite"), reads.as_go("BenchmarkRead"), String::new()]),
-        false => print([writes.shown("Write"), reads.shown("Read"), String::new()]),
+    let (writes, reads) = outcome.map_err(file::db_error)?;
+    match call.parsed.is_true("gobench-output") {
+        true => print([writes.format_gobench("BenchmarkWrite"), reads.format_gobench("BenchmarkRead"), String::new()]),
+        false => print([writes.format("Write"), reads.format("Read"), String::new()]),
     }
 }
 
@@ -94,34 +94,34 @@ fn temporary_path() -> Result<PathBuf, Exit> {
     }
 }
 
-impl Plan {
-    fn from_flags(given: &Parsed) -> Result<Plan, Exit> {
-        let refused = |text: String| Err(Exit::error(text));
+impl BenchOptions {
+    fn from_flags(flags: &Parsed) -> Result<BenchOptions, Exit> {
+        let invalid = |text: String| Err(Exit::error(text));
         if let Some(flag) =
-            ["cpuprofile", "memprofile", "blockprofile"].iter().find(|flag| !given.text(flag).is_empty())
+            ["cpuprofile", "memprofile", "blockprofile"].iter().find(|flag| !flags.text(flag).is_empty())
         {
-            return refused(format!("--{flag}: profiling is not supported; run the command under perf or heaptrack"));
+            return invalid(format!("--{flag}: profiling is not supported; run the command under perf or heaptrack"));
         }
-        let number = |flag: &str, least: i64| match given.int(flag) {
-            n if n < least => Err(Exit::error(format!("--{flag} is {n}: it must be at least {least}"))),
+        let number = |flag: &str, min: i64| match flags.int(flag) {
+            n if n < min => Err(Exit::error(format!("--{flag} is {n}: it must be at least {min}"))),
             n => Ok(n.unsigned_abs()),
         };
         let (count, batch) = (number("count", 1)?, number("batch-size", 0)?);
         let batch = if batch == 0 { count } else { batch };
         if count % batch != 0 {
-            return refused("the number of iterations must be divisible by the batch size".into());
+            return invalid("the number of iterations must be divisible by the batch size".into());
         }
         let small =
-            |flag: &str, least: usize| number(flag, least as i64).map(|n| usize::try_from(n).unwrap_or(usize::MAX));
-        let fill = given.float("fill-percent");
+            |flag: &str, min: usize| number(flag, min as i64).map(|n| usize::try_from(n).unwrap_or(usize::MAX));
+        let fill = flags.float("fill-percent");
         let fill = match fill {
             0.5 => Fill::Half,
             0.9 => Fill::Append,
-            _ => return refused(format!("--fill-percent is {fill}: only 0.5 and 0.9 are supported")),
+            _ => return invalid(format!("--fill-percent is {fill}: only 0.5 and 0.9 are supported")),
         };
-        Ok(Plan {
-            writes: order(given.text("write-mode"), "write")?,
-            reads: order(given.text("read-mode"), "read")?,
+        Ok(BenchOptions {
+            writes: order(flags.text("write-mode"), "write")?,
+            reads: order(flags.text("read-mode"), "read")?,
             count,
             batch,
             key_bytes: small("key-size", NUMBER_BYTES)?,
@@ -132,54 +132,54 @@ impl Plan {
     }
 }
 
-fn order(mode: &str, what: &str) -> Result<Order, Exit> {
+fn order(mode: &str, phase: &str) -> Result<Order, Exit> {
     match mode {
         "seq" => Ok(Order::Ascending),
         "rnd" => Ok(Order::Random),
-        "seq-nest" | "rnd-nest" if what == "write" => Err(Exit::error(format!(
+        "seq-nest" | "rnd-nest" if phase == "write" => Err(Exit::error(format!(
             "--write-mode={mode}: nested buckets are not supported, because etcd does not use them; use seq or rnd"
         ))),
-        _ if what == "write" => Err(Exit::error("the write mode should be one of seq, rnd, seq-nest, or rnd-nest")),
+        _ if phase == "write" => Err(Exit::error("the write mode should be one of seq, rnd, seq-nest, or rnd-nest")),
         _ => Err(Exit::error(format!("bench: read: invalid read mode: {mode}"))),
     }
 }
 
-fn measure(plan: &Plan, path: &Path, no_sync: bool) -> Result<(Measured, Measured), bolt::Error> {
-    let options = Options { page_size: Some(plan.page_bytes), no_sync, ..Options::default() };
+fn measure(bench: &BenchOptions, path: &Path, no_sync: bool) -> Result<(BenchResult, BenchResult), bolt::Error> {
+    let options = Options { page_size: Some(bench.page_bytes), no_sync, ..Options::default() };
     let db = Db::open(RealDisk::shared(), path, options)?;
-    tell("starting write benchmark.");
-    let (writes, keys) = write(&db, plan)?;
-    tell("starting read benchmark.");
-    let reads = read(&db.view(), plan, keys)?;
+    eprint_line("starting write benchmark.");
+    let (writes, keys) = write(&db, bench)?;
+    eprint_line("starting read benchmark.");
+    let reads = read(&db.view(), bench, keys)?;
     Ok((writes, reads))
 }
 
-fn write(db: &Db, plan: &Plan) -> Result<(Measured, Vec<Bytes>), bolt::Error> {
+fn write(db: &Db, bench: &BenchOptions) -> Result<(BenchResult, Vec<Bytes>), bolt::Error> {
     let start = Instant::now();
-    let mut random = start_of_random();
-    let value = Bytes::from(vec![0; plan.value_bytes]);
+    let mut random = random_seed();
+    let value = Bytes::from(vec![0; bench.value_bytes]);
     let mut keys = Vec::new();
-    for first in (0..plan.count).step_by(usize::try_from(plan.batch).unwrap_or(usize::MAX)) {
+    for first in (0..bench.count).step_by(usize::try_from(bench.batch).unwrap_or(usize::MAX)) {
         let mut tx = db.begin()?;
         if first == 0 {
             tx.create_bucket(BUCKET)?;
         }
-        tell(format!("Starting write iteration {first}"));
-        for n in first..first + plan.batch {
-            let number = match plan.writes {
+        eprint_line(format!("Starting write iteration {first}"));
+        for n in first..first + bench.batch {
+            let number = match bench.writes {
                 Order::Ascending => n + 1,
-                Order::Random => next(&mut random),
+                Order::Random => next_random(&mut random),
             };
-            let key = key(number, plan.key_bytes);
-            tx.put(BUCKET, key.clone(), value.clone(), plan.fill)?;
-            if plan.reads == Order::Random {
+            let key = key(number, bench.key_bytes);
+            tx.put(BUCKET, key.clone(), value.clone(), bench.fill)?;
+            if bench.reads == Order::Random {
                 keys.push(key);
             }
         }
-        tell(format!("Finished write iteration {first}"));
+        eprint_line(format!("Finished write iteration {first}"));
         tx.commit()?;
     }
-    Ok((Measured { operations: plan.count, took: start.elapsed() }, keys))
+    Ok((BenchResult { operations: bench.count, took: start.elapsed() }, keys))
 }
 
 /// Builds a key from a four-byte big-endian number and zero padding.
@@ -190,20 +190,20 @@ fn key(number: u64, bytes: usize) -> Bytes {
 }
 
 /// Reads all keys repeatedly for at least `READ_DURATION_MIN`.
-fn read(view: &View, plan: &Plan, mut keys: Vec<Bytes>) -> Result<Measured, bolt::Error> {
-    let mut random = start_of_random();
+fn read(view: &View, bench: &BenchOptions, mut keys: Vec<Bytes>) -> Result<BenchResult, bolt::Error> {
+    let mut random = random_seed();
     for at in (1..keys.len()).rev() {
-        keys.swap(at, usize::try_from(next(&mut random)).unwrap_or_default() % (at + 1));
+        keys.swap(at, usize::try_from(next_random(&mut random)).unwrap_or_default() % (at + 1));
     }
     let start = Instant::now();
     let mut operations = 0;
-    while operations == 0 || start.elapsed() < READING {
-        operations += match plan.reads {
+    while operations == 0 || start.elapsed() < READ_DURATION_MIN {
+        operations += match bench.reads {
             Order::Ascending => count_all(view)?,
             Order::Random => count_found(view, &keys)?,
         };
     }
-    Ok(Measured { operations, took: start.elapsed() })
+    Ok(BenchResult { operations, took: start.elapsed() })
 }
 
 fn count_all(view: &View) -> Result<u64, bolt::Error> {
@@ -223,34 +223,34 @@ fn count_found(view: &View, keys: &[Bytes]) -> Result<u64, bolt::Error> {
     Ok(read)
 }
 
-fn start_of_random() -> u64 {
+fn random_seed() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     now.map_or(1, |since| since.subsec_nanos().into()) | 1
 }
 
 /// Returns the next xorshift64* value, which is random enough for ordering keys.
-fn next(state: &mut u64) -> u64 {
+fn next_random(state: &mut u64) -> u64 {
     *state ^= *state >> 12;
     *state ^= *state << 25;
     *state ^= *state >> 27;
     state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 32
 }
 
-impl Measured {
-    fn nanoseconds_each(&self) -> u64 {
+impl BenchResult {
+    fn nanos_per_op(&self) -> u64 {
         u64::try_from(self.took.as_nanos()).unwrap_or(u64::MAX) / self.operations.max(1)
     }
 
-    fn shown(&self, what: &str) -> String {
-        let each = self.nanoseconds_each();
+    fn format(&self, phase: &str) -> String {
+        let each = self.nanos_per_op();
         let rate = 1_000_000_000_u64.checked_div(each).unwrap_or(0);
         let took = go::format_duration(self.took);
         let each = go::format_duration(Duration::from_nanos(each));
-        format!("# {what}\t{}(ops)\t{took}\t({each}/op)\t({rate} op/sec)", self.operations)
+        format!("# {phase}\t{}(ops)\t{took}\t({each}/op)\t({rate} op/sec)", self.operations)
     }
 
     /// Formats the result like Go's `testing.BenchmarkResult`, with more decimals for smaller values.
-    fn as_go(&self, name: &str) -> String {
+    fn format_gobench(&self, name: &str) -> String {
         // The values are small enough to be exact in an `f64`.
         #[allow(clippy::cast_precision_loss)]
         let each = self.took.as_nanos() as f64 / self.operations.max(1) as f64;

@@ -2,13 +2,13 @@
 
 mod bench;
 mod compact;
-mod look;
+mod inspect;
 mod page;
 mod stats;
 mod surgery;
 
 use crate::file;
-use crate::pages::Raw;
+use crate::pages::RawDb;
 use cobra::{Call, Command, Exit, Flag, Kind, Out};
 use sha2::{Digest as _, Sha256};
 use std::path::{Path, PathBuf};
@@ -19,37 +19,37 @@ const FORMAT: &str = "Output format one of: auto|ascii-encoded|hex|bytes|redacte
 pub const COMMAND: Command = Command {
     usage: "bbolt",
     short: "A simple command line tool for inspecting bbolt databases",
-    is_ours: true,
+    is_extension: true,
     commands: &[
-        Command { usage: "version", short: "print the current version of bbolt", run: Some(look::version), ..Command::EMPTY },
+        Command { usage: "version", short: "print the current version of bbolt", run: Some(inspect::version), ..Command::EMPTY },
         Command {
             usage: "info <bbolt-file>",
             short: "prints basic information about the bbolt database.",
-            exactly: Some(1),
-            run: Some(look::info),
+            exact_args: Some(1),
+            run: Some(inspect::info),
             ..Command::EMPTY
         },
         Command {
             usage: "buckets <bbolt-file>",
             short: "print a list of buckets in bbolt database",
-            exactly: Some(1),
-            run: Some(look::buckets),
+            exact_args: Some(1),
+            run: Some(inspect::buckets),
             ..Command::EMPTY
         },
         Command {
             usage: "check <bbolt-file>",
             short: "verify integrity of bbolt database data",
             flags: &[Flag::new("from-page", Kind::Uint, "0", "check db integrity starting from the given page ID")],
-            exactly: Some(1),
-            run: Some(look::check),
+            exact_args: Some(1),
+            run: Some(inspect::check),
             ..Command::EMPTY
         },
         Command {
             usage: "keys <bbolt-file> <buckets>",
             short: "print a list of keys in the given (sub)bucket in bbolt database",
             flags: &[Flag::new("format", Kind::Text, "auto", FORMAT).short('f')],
-            between: (2, None),
-            run: Some(look::keys),
+            range_args: (2, None),
+            run: Some(inspect::keys),
             ..Command::EMPTY
         },
         Command {
@@ -59,21 +59,21 @@ pub const COMMAND: Command = Command {
                 Flag::new("format", Kind::Text, "auto", FORMAT),
                 Flag::new("parse-format", Kind::Text, "ascii-encoded", "Input format one of: ascii-encoded|hex"),
             ],
-            between: (3, None),
-            run: Some(look::get),
+            range_args: (3, None),
+            run: Some(inspect::get),
             ..Command::EMPTY
         },
         Command {
             usage: "inspect <bbolt-file>",
             short: "inspect the structure of the database",
-            exactly: Some(1),
-            run: Some(look::inspect),
+            exact_args: Some(1),
+            run: Some(inspect::inspect),
             ..Command::EMPTY
         },
         Command {
             usage: "pages <bbolt-file>",
             short: "print a list of pages in bbolt database",
-            exactly: Some(1),
+            exact_args: Some(1),
             run: Some(page::pages),
             ..Command::EMPTY
         },
@@ -81,7 +81,7 @@ pub const COMMAND: Command = Command {
             usage: "page <bbolt-file> [pageid...]",
             short: "page prints one or more pages in human readable format.",
             flags: &[Flag::switch("all", "List all pages."), Flag::new("format-value", Kind::Text, "auto", FORMAT)],
-            between: (1, None),
+            range_args: (1, None),
             run: Some(page::page),
             ..Command::EMPTY
         },
@@ -93,21 +93,21 @@ pub const COMMAND: Command = Command {
                 Flag::switch("value-only", "Print only the value"),
                 Flag::new("format", Kind::Text, "auto", FORMAT),
             ],
-            exactly: Some(3),
+            exact_args: Some(3),
             run: Some(page::item),
             ..Command::EMPTY
         },
         Command {
             usage: "dump <bbolt-file> pageid [pageid...]",
             short: "prints a hexadecimal dump of one or more pages of bbolt database.",
-            between: (2, None),
+            range_args: (2, None),
             run: Some(page::dump),
             ..Command::EMPTY
         },
         Command {
             usage: "stats <bbolt-file> [prefix]",
             short: "print stats of bbolt database",
-            between: (1, Some(2)),
+            range_args: (1, Some(2)),
             run: Some(stats::run),
             ..Command::EMPTY
         },
@@ -115,7 +115,7 @@ pub const COMMAND: Command = Command {
             usage: "compact [options] -o <dst-bbolt-file> <src-bbolt-file>",
             short: "creates a compacted copy of the database from source path to the destination path, preserving the original.",
             flags: compact::FLAGS,
-            between: (1, None),
+            range_args: (1, None),
             run: Some(compact::run),
             ..Command::EMPTY
         },
@@ -137,11 +137,11 @@ fn source(call: &Call) -> Result<PathBuf, Exit> {
     match std::fs::metadata(&path) {
         Ok(_) => Ok(path),
         Err(e) => {
-            let shown = go::quote(path.as_os_str().as_encoded_bytes());
+            let quoted = go::quote(path.as_os_str().as_encoded_bytes());
             Err(Exit::error(match e.kind() {
-                std::io::ErrorKind::NotFound => format!("source database file {shown} doesn't exist"),
+                std::io::ErrorKind::NotFound => format!("source database file {quoted} doesn't exist"),
                 _ => {
-                    format!("failed to open source database file {shown}: stat {}: {}", path.display(), go::os_text(&e))
+                    format!("failed to open source database file {quoted}: stat {}: {}", path.display(), go::format_os_error(&e))
                 }
             }))
         }
@@ -149,22 +149,22 @@ fn source(call: &Call) -> Result<PathBuf, Exit> {
 }
 
 /// Opens the source database, waiting for any writer to release its lock.
-fn opened(call: &Call) -> Result<Raw, Exit> {
-    Raw::locked(&source(call)?, file::lock_timeout(call))
+fn open_source(call: &Call) -> Result<RawDb, Exit> {
+    RawDb::open_locked(&source(call)?, file::lock_timeout(call))
 }
 
 /// Parses the arguments from index `from` onward as page IDs.
 fn page_ids(call: &Call, from: usize) -> Result<Vec<u64>, Exit> {
-    let words = (from..call.args().len()).map(|at| call.arg(at)).filter(|word| !word.is_empty());
-    words.map(|word| number(&word)).collect()
+    let args = (from..call.args().len()).map(|at| call.arg(at)).filter(|arg| !arg.is_empty());
+    args.map(|arg| number(&arg)).collect()
 }
 
-fn number(word: &str) -> Result<u64, Exit> {
-    go::parse_uint(word, 10, 64).map_err(Exit::error)
+fn number(arg: &str) -> Result<u64, Exit> {
+    go::parse_uint(arg, 10, 64).map_err(Exit::error)
 }
 
 /// Formats bytes according to `--format`.
-fn shown(bytes: &[u8], format: &str) -> Result<Vec<u8>, String> {
+fn format_bytes(bytes: &[u8], format: &str) -> Result<Vec<u8>, String> {
     Ok(match format {
         "ascii-encoded" => go::quote(bytes).into_bytes(),
         "hex" => hex(bytes).into_bytes(),
@@ -181,7 +181,7 @@ fn shown(bytes: &[u8], format: &str) -> Result<Vec<u8>, String> {
 /// Returns printable text unchanged, and anything else in hex.
 pub(crate) fn text_or_hex(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
-        Ok(text) if go::is_shown(bytes) => text.to_owned(),
+        Ok(text) if go::is_printable_text(bytes) => text.to_owned(),
         _ => hex(bytes),
     }
 }
@@ -198,7 +198,7 @@ fn copy(source: &Path, target: &Path) -> Result<std::fs::File, String> {
         std::io::ErrorKind::AlreadyExists => {
             format!("output file {} already exists", go::quote(path.as_os_str().as_encoded_bytes()))
         }
-        _ => format!("open {}: {}", path.display(), go::os_text(e)),
+        _ => format!("open {}: {}", path.display(), go::format_os_error(e)),
     };
     let mut from = std::fs::File::open(source).map_err(|e| failed(source, &e))?;
     let mut options = std::fs::OpenOptions::new();
@@ -212,5 +212,5 @@ fn copy(source: &Path, target: &Path) -> Result<std::fs::File, String> {
 fn print(lines: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<(), Exit> {
     let mut out = Out::new();
     lines.into_iter().try_for_each(|line| out.line(line))?;
-    out.done()
+    out.flush()
 }

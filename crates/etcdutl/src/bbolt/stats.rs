@@ -1,7 +1,7 @@
 //! The `bbolt stats` command, which counts pages, tree levels, bytes and buckets.
 
-use super::{opened, print};
-use crate::pages::{Bucket, Kind, Raw, Root};
+use super::{open_source, print};
+use crate::pages::{Bucket, Kind, RawDb, Root};
 use cobra::{Call, Exit};
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,34 +38,34 @@ impl Counts {
     }
 
     /// Computes the stats of a bucket, including its nested buckets.
-    fn of(raw: &Raw, bucket: &Bucket, nested: usize) -> Result<Counts, String> {
+    fn of(raw: &RawDb, bucket: &Bucket, nested: usize) -> Result<Counts, String> {
         if nested > DEPTH_MAX {
             return Err("buckets are nested too deeply; the file may contain a cycle".into());
         }
         let inline = matches!(bucket.root, Root::Inline(_));
         let mut counts = Counts { buckets: 1, inline: inline.into(), ..Counts::default() };
-        raw.walk(&bucket.root, &mut |page, way| {
+        raw.walk(&bucket.root, &mut |page, stack| {
             let page = page?;
             match page.kind() {
                 Kind::Leaf if inline => {
                     counts.pairs += page.count() as u64;
-                    counts.inline_used += page.used()?;
+                    counts.inline_used += page.used_bytes()?;
                 }
                 Kind::Leaf => {
                     counts.pairs += page.count() as u64;
                     counts.leaves += 1;
-                    counts.leaf_used += page.used()?;
+                    counts.leaf_used += page.used_bytes()?;
                     counts.leaf_overflow += page.overflow();
                 }
                 // These page types do not belong in a tree. `bbolt check` reports them.
                 Kind::Meta | Kind::Freelist | Kind::Unknown(_) => {}
                 Kind::Branch => {
                     counts.branches += 1;
-                    counts.branch_used += page.used()?;
+                    counts.branch_used += page.used_bytes()?;
                     counts.branch_overflow += page.overflow();
                 }
             }
-            counts.depth = counts.depth.max(way.len());
+            counts.depth = counts.depth.max(stack.len());
             Ok(())
         })?;
         let mut inner = Counts::default();
@@ -88,12 +88,12 @@ fn percent(part: u64, whole: u64) -> i64 {
 
 /// Runs `stats FILE [PREFIX]`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
-    let raw = opened(call)?;
+    let raw = open_source(call)?;
     let prefix = call.args().get(1).cloned().unwrap_or_default();
-    let outermost = raw.outermost().map_err(Exit::error)?;
+    let root_bucket = raw.root_bucket().map_err(Exit::error)?;
     let mut all = Counts::default();
     let mut buckets = 0;
-    for (name, bucket) in raw.buckets_in(&outermost.root).map_err(Exit::error)? {
+    for (name, bucket) in raw.buckets_in(&root_bucket.root).map_err(Exit::error)? {
         if name.starts_with(&prefix) {
             all.add(&Counts::of(&raw, &bucket, 0).map_err(Exit::error)?);
             buckets += 1;

@@ -1,10 +1,10 @@
 //! `etcd-dump-db`: prints the buckets, records or hash of a backend database.
 
 use super::{fatal, records};
-use crate::pages::{Kind as PageKind, Page, Raw};
+use crate::pages::{Kind as PageKind, Page, RawDb};
 use crate::{bbolt, file};
 use bolt::{Db, View};
-use cobra::{Call, Command, Exit, Flag, Kind, Out, Program, completion, help_command, tell};
+use cobra::{Call, Command, Exit, Flag, Kind, Out, Program, completion, help_command, eprint_line};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
@@ -49,7 +49,7 @@ pub static PROGRAM: Program = Program {
             Command {
                 usage: "completion [bash|zsh|fish|powershell]",
                 short: "Generate the autocompletion script for the specified shell",
-                one_of: completion::SHELLS,
+                valid_args: completion::SHELLS,
                 run: Some(completion::run),
                 ..Command::EMPTY
             },
@@ -58,89 +58,89 @@ pub static PROGRAM: Program = Program {
         ..Command::EMPTY
     },
     groups: &[],
-    pointer: "",
-    repeats_errors: cobra::Repeats::Never,
-    former: &[],
+    help_footer: "",
+    repeats_errors: cobra::RepeatError::Never,
+    removed: &[],
 };
 
 /// Returns the database path from the first argument, which is either the file or a data directory.
 fn database(call: &Call) -> Result<PathBuf, Exit> {
-    let given = PathBuf::from(call.arg(0));
-    let path = if call.arg(0).ends_with("db") { given } else { given.join("member/snap/db") };
+    let arg = PathBuf::from(call.arg(0));
+    let path = if call.arg(0).ends_with("db") { arg } else { arg.join("member/snap/db") };
     match path.exists() {
         true => Ok(path),
         false => Err(fatal(format!("{} does not exist", go::quote(path.as_os_str().as_encoded_bytes())))),
     }
 }
 
-fn words(call: &Call) -> String {
-    let words: Vec<String> = (0..call.args().len()).map(|at| call.arg(at)).collect();
-    format!("(got [{}])", words.join(" "))
+fn describe_args(call: &Call) -> String {
+    let args: Vec<String> = (0..call.args().len()).map(|at| call.arg(at)).collect();
+    format!("(got [{}])", args.join(" "))
 }
 
-fn at_least_one(call: &Call) -> Result<(), Exit> {
+fn require_arg(call: &Call) -> Result<(), Exit> {
     if call.args().is_empty() {
-        return Err(fatal(format!("Must provide at least 1 argument {}", words(call))));
+        return Err(fatal(format!("Must provide at least 1 argument {}", describe_args(call))));
     }
     Ok(())
 }
 
-fn two(call: &Call) -> Result<(), Exit> {
+fn require_two_args(call: &Call) -> Result<(), Exit> {
     if call.args().len() != 2 {
-        return Err(fatal(format!("Must provide 2 arguments {}", words(call))));
+        return Err(fatal(format!("Must provide 2 arguments {}", describe_args(call))));
     }
     Ok(())
 }
 
 /// Logs the error of `exit` after `prefix`, in the style of Go's `log.Fatal`.
-fn told(exit: Exit, before: &str) -> Exit {
+fn into_fatal(exit: Exit, prefix: &str) -> Exit {
     match exit.error {
-        Some(why) => fatal(format!("{before}{why}")),
+        Some(reason) => fatal(format!("{prefix}{reason}")),
         None => exit,
     }
 }
 
-fn opened(call: &Call, path: &Path) -> Result<Db, Exit> {
-    file::open(path, true, file::lock_timeout(call)).map_err(|exit| told(exit, "failed to open bolt DB "))
+fn open_db(call: &Call, path: &Path) -> Result<Db, Exit> {
+    file::open(path, true, file::lock_timeout(call)).map_err(|exit| into_fatal(exit, "failed to open bolt DB "))
 }
 
-fn unreadable(e: bolt::Error) -> Exit {
-    told(file::failed(e), "")
+fn read_error(e: bolt::Error) -> Exit {
+    into_fatal(file::db_error(e), "")
 }
 
 fn list_bucket(call: &mut Call) -> Result<(), Exit> {
-    at_least_one(call)?;
-    let db = opened(call, &database(call)?)?;
+    require_arg(call)?;
+    let db = open_db(call, &database(call)?)?;
     let mut out = Out::new();
-    db.view().buckets().map_err(unreadable)?.iter().try_for_each(|name| out.line(name))?;
-    out.done()
+    db.view().buckets().map_err(read_error)?.iter().try_for_each(|name| out.line(name))?;
+    out.flush()
 }
 
 fn iterate_bucket(call: &mut Call) -> Result<(), Exit> {
-    two(call)?;
-    let db = opened(call, &database(call)?)?;
+    require_two_args(call)?;
+    let db = open_db(call, &database(call)?)?;
     let (view, bucket) = (db.view(), &call.args()[1]);
-    if !view.bucket_exists(bucket).map_err(unreadable)? {
+    if !view.bucket_exists(bucket).map_err(read_error)? {
         return Err(fatal(format!("got nil bucket for {}", call.arg(1))));
     }
-    let limit = match call.given.uint("limit") {
+    let limit = match call.parsed.uint("limit") {
         0 => u64::MAX,
         limit => limit,
     };
-    let decode = call.given.is_true("decode");
+    let decode = call.parsed.is_true("decode");
     let mut out = Out::new();
     let mut left = limit;
-    for record in view.range_rev(bucket, Bound::Unbounded, Bound::Unbounded).map_err(unreadable)? {
-        let (key, value) = record.map_err(unreadable)?;
+    for record in view.range_rev(bucket, Bound::Unbounded, Bound::Unbounded).map_err(read_error)? {
+        let (key, value) = record.map_err(read_error)?;
         let line = match decode {
-            true => records::decoded(bucket, &key, &value),
-            false => Ok(records::plain(&key, &value)),
+            true => records::format_decoded(bucket, &key, &value),
+            false => Ok(records::format_raw(&key, &value)),
         };
         match line {
             Ok(line) => out.line(line)?,
-            Err(why) => {
-                out.done()?;
-                return Err(fatal(why));
+            Err(reason) => {
+                out.flush()?;
+                return Err(fatal(reason));
             }
         }
         left -= 1;
@@ -148,20 +148,20 @@ fn iterate_bucket(call: &mut Call) -> Result<(), Exit> {
             break;
         }
     }
-    out.done()
+    out.flush()
 }
 
 /// Keys of the `meta` bucket that the hash excludes, because they can differ between members with identical data.
 const IGNORED: [&[u8]; 3] = [b"consistent_index", b"term", b"storageVersion"];
 
 fn hash(call: &mut Call) -> Result<(), Exit> {
-    at_least_one(call)?;
+    require_arg(call)?;
     let path = database(call)?;
-    let db = opened(call, &path)?;
-    let hash = hash_of(&db.view()).map_err(unreadable)?;
+    let db = open_db(call, &path)?;
+    let hash = hash_of(&db.view()).map_err(read_error)?;
     let mut out = Out::new();
     out.line(format!("db path: {}\nHash: {hash}", path.display()))?;
-    out.done()
+    out.flush()
 }
 
 fn hash_of(view: &View) -> Result<u32, bolt::Error> {
@@ -193,15 +193,15 @@ const BUCKETS: [&[u8]; 10] = [
 ];
 
 fn scan_keys(call: &mut Call) -> Result<(), Exit> {
-    two(call)?;
+    require_two_args(call)?;
     let path = database(call)?;
     let start = go::parse_int(&call.arg(1), 10).map_err(fatal)?;
-    let raw = Raw::unlocked(&path).map_err(|exit| told(exit, "failed to read page and HWM size: "))?;
+    let raw = RawDb::open_unlocked(&path).map_err(|exit| into_fatal(exit, "failed to read page and HWM size: "))?;
     let mut out = Out::new();
     let mut id = 2;
     while id < raw.walk_end() {
         match raw.page(id) {
-            Err(why) => tell(format!("Reading page {id} failed: {why}. Continuing...")),
+            Err(reason) => eprint_line(format!("Reading page {id} failed: {reason}. Continuing...")),
             Ok(page) if page.kind() == PageKind::Leaf => {
                 keys_of(&page, start, &mut out)?;
                 id += page.overflow();
@@ -210,7 +210,7 @@ fn scan_keys(call: &mut Call) -> Result<(), Exit> {
         }
         id += 1;
     }
-    out.done()
+    out.flush()
 }
 
 fn keys_of(page: &Page, start: i64, out: &mut Out) -> Result<(), Exit> {
@@ -218,19 +218,19 @@ fn keys_of(page: &Page, start: i64, out: &mut Out) -> Result<(), Exit> {
     for index in 0..count {
         let element = match page.element(index) {
             Ok(element) => element,
-            Err(why) => {
-                tell(format!("Reading page {id} failed: {why}. Continuing..."));
+            Err(reason) => {
+                eprint_line(format!("Reading page {id} failed: {reason}. Continuing..."));
                 continue;
             }
         };
-        let main = match records::numbers(element.key) {
+        let main = match records::parse_revision(element.key) {
             Ok((main, ..)) => main,
             Err(_) if BUCKETS.contains(&element.key) => break,
-            Err(why) => {
+            Err(reason) => {
                 let key = bbolt::hex(element.key);
-                tell(format!(
+                eprint_line(format!(
                     "Decoding revision failed, pageID: {id}, index: {index}, key: {key}, error: BytesToBucketKey failed: \
-                     {why}"
+                     {reason}"
                 ));
                 continue;
             }
@@ -238,9 +238,9 @@ fn keys_of(page: &Page, start: i64, out: &mut Out) -> Result<(), Exit> {
         if start != 0 && main < start {
             continue;
         }
-        match records::decoded(b"key", element.key, element.value) {
+        match records::format_decoded(b"key", element.key, element.value) {
             Ok(line) => out.line(format!("pageID={id}, index={index}/{}, {line}", count - 1))?,
-            Err(why) => tell(format!("Decoding key-value failed, pageID: {id}, index: {index}: {why}")),
+            Err(reason) => eprint_line(format!("Decoding key-value failed, pageID: {id}, index: {index}: {reason}")),
         }
     }
     Ok(())

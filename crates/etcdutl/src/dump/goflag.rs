@@ -22,20 +22,20 @@ pub struct Flag {
 
 /// Parsed flag values and positional arguments.
 #[derive(Clone, Debug, Default)]
-pub struct Given {
+pub struct ParsedFlags {
     values: BTreeMap<&'static str, String>,
     pub args: Vec<OsString>,
 }
 
 /// Why parsing stopped the program from running.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Stop {
+pub enum ParseError {
     /// The user passed `-help` or `-h`.
     Help,
-    Wrong(String),
+    Invalid(String),
 }
 
-impl Given {
+impl ParsedFlags {
     /// Returns the flag's value, or its default.
     pub fn text<'a>(&'a self, flags: &'a [Flag], name: &str) -> &'a str {
         let default = flags.iter().find(|flag| flag.name == name).map_or("", |flag| flag.default);
@@ -51,7 +51,7 @@ impl Given {
         go::parse_bool(self.text(flags, name)).unwrap_or_default()
     }
 
-    pub fn was_given(&self, name: &str) -> bool {
+    pub fn is_set(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
 }
@@ -60,49 +60,49 @@ impl Given {
 ///
 /// # Errors
 /// Returns `Help` for `-help`, or Go's message for the first invalid argument.
-pub fn parse(flags: &'static [Flag], words: Vec<OsString>) -> Result<Given, Stop> {
-    let mut given = Given::default();
-    let mut words = words.into_iter().peekable();
-    while let Some(word) = words.peek() {
-        let word = word.to_string_lossy().into_owned();
-        let Some(name) = word.strip_prefix('-').filter(|name| !name.is_empty()) else { break };
-        words.next();
+pub fn parse(flags: &'static [Flag], args: Vec<OsString>) -> Result<ParsedFlags, ParseError> {
+    let mut parsed = ParsedFlags::default();
+    let mut args = args.into_iter().peekable();
+    while let Some(arg) = args.peek() {
+        let arg = arg.to_string_lossy().into_owned();
+        let Some(name) = arg.strip_prefix('-').filter(|name| !name.is_empty()) else { break };
+        args.next();
         if name == "-" {
             break;
         }
         let name = name.strip_prefix('-').unwrap_or(name);
         if name.starts_with(['-', '=']) {
-            return Err(Stop::Wrong(format!("bad flag syntax: {word}")));
+            return Err(ParseError::Invalid(format!("bad flag syntax: {arg}")));
         }
         let (name, value) = name.split_once('=').map_or((name, None), |(name, value)| (name, Some(value.to_owned())));
         let Some(flag) = flags.iter().find(|flag| flag.name == name) else {
             let help = matches!(name, "help" | "h");
-            return Err(if help { Stop::Help } else { Stop::Wrong(format!("flag provided but not defined: -{name}")) });
+            return Err(if help { ParseError::Help } else { ParseError::Invalid(format!("flag provided but not defined: -{name}")) });
         };
-        let next = |words: &mut dyn Iterator<Item = OsString>| words.next().map(|w| w.to_string_lossy().into_owned());
+        let next = |args: &mut dyn Iterator<Item = OsString>| args.next().map(|w| w.to_string_lossy().into_owned());
         let value = match (value, flag.kind) {
             (Some(value), _) => value,
             (None, Kind::Bool) => "true".into(),
-            (None, _) => next(&mut words).ok_or(Stop::Wrong(format!("flag needs an argument: -{name}")))?,
+            (None, _) => next(&mut args).ok_or(ParseError::Invalid(format!("flag needs an argument: -{name}")))?,
         };
         check(flag, &value)?;
-        given.values.insert(flag.name, value);
+        parsed.values.insert(flag.name, value);
     }
-    given.args = words.collect();
-    Ok(given)
+    parsed.args = args.collect();
+    Ok(parsed)
 }
 
-fn check(flag: &Flag, value: &str) -> Result<(), Stop> {
-    let (what, why) = match flag.kind {
+fn check(flag: &Flag, value: &str) -> Result<(), ParseError> {
+    let (label, reason) = match flag.kind {
         Kind::Text => return Ok(()),
         Kind::Bool => ("boolean value", go::parse_bool(value).err()),
         Kind::Uint => ("value", go::parse_uint(value, 0, 64).err()),
     };
-    match why {
+    match reason {
         None => Ok(()),
-        Some(why) => {
-            let (value, why) = (go::quote(value), why.flag_text());
-            Err(Stop::Wrong(format!("invalid {what} {value} for flag -{}: {why}", flag.name)))
+        Some(reason) => {
+            let (value, reason) = (go::quote(value), reason.flag_text());
+            Err(ParseError::Invalid(format!("invalid {label} {value} for flag -{}: {reason}", flag.name)))
         }
     }
 }
@@ -135,25 +135,25 @@ mod tests {
         Flag { name: "dir", kind: Kind::Text, default: "here", help: "where" },
     ];
 
-    fn read(line: &str) -> Result<Given, Stop> {
+    fn read(line: &str) -> Result<ParsedFlags, ParseError> {
         parse(FLAGS, line.split_whitespace().map(OsString::from).collect())
     }
 
     #[test]
-    fn flags_stand_before_everything_else() {
-        let given = read("-start 7 --dir=there -raw a -start 9").unwrap();
+    fn parsing_stops_at_first_positional_arg() {
+        let parsed = read("-start 7 --dir=there -raw a -start 9").unwrap();
         assert_eq!(
-            (given.uint(FLAGS, "start"), given.text(FLAGS, "dir"), given.is_true(FLAGS, "raw")),
+            (parsed.uint(FLAGS, "start"), parsed.text(FLAGS, "dir"), parsed.is_true(FLAGS, "raw")),
             (7, "there", true)
         );
-        assert_eq!(given.args, ["a", "-start", "9"]);
-        let given = read("-raw=false -- -raw").unwrap();
-        assert!(!given.is_true(FLAGS, "raw") && given.args == ["-raw"] && !given.was_given("start"));
-        assert_eq!(given.text(FLAGS, "dir"), "here");
+        assert_eq!(parsed.args, ["a", "-start", "9"]);
+        let parsed = read("-raw=false -- -raw").unwrap();
+        assert!(!parsed.is_true(FLAGS, "raw") && parsed.args == ["-raw"] && !parsed.is_set("start"));
+        assert_eq!(parsed.text(FLAGS, "dir"), "here");
     }
 
     #[test]
-    fn wrong_words_are_refused_with_gos_texts() {
+    fn invalid_args_fail_with_go_messages() {
         for (line, text) in [
             ("-foo", "flag provided but not defined: -foo"),
             ("-start", "flag needs an argument: -start"),
@@ -161,9 +161,9 @@ mod tests {
             ("-start=x", "invalid value \"x\" for flag -start: parse error"),
             ("-raw=x", "invalid boolean value \"x\" for flag -raw: parse error"),
         ] {
-            assert_eq!(read(line).unwrap_err(), Stop::Wrong(text.into()), "{line}");
+            assert_eq!(read(line).unwrap_err(), ParseError::Invalid(text.into()), "{line}");
         }
-        assert_eq!(read("-h").unwrap_err(), Stop::Help);
+        assert_eq!(read("-h").unwrap_err(), ParseError::Help);
         let usage = usage("x", FLAGS);
         assert!(usage.starts_with("Usage of x:\n  -dir string\n    \twhere (default \"here\")\n"), "{usage}");
         assert!(usage.ends_with("  -start uint\n    \tfirst\n    \tof all\n"), "{usage}");

@@ -1,8 +1,8 @@
 //! `etcd-dump-metrics`: lists a server's metrics with their help texts, types and series, but without values.
 
-use super::goflag::{self, Flag, Kind, Stop};
+use super::goflag::{self, Flag, Kind, ParseError};
 use super::{fatal, log, web};
-use cobra::{Exit, Out, tell_bare};
+use cobra::{Exit, Out, eprint};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::net::TcpListener;
@@ -27,23 +27,23 @@ const FLAGS: &[Flag] = &[
 ];
 
 /// Runs `etcd-dump-metrics` with `args`, which exclude the program name, and returns the exit code.
-pub fn run(words: Vec<OsString>) -> u8 {
-    let given = match goflag::parse(FLAGS, words) {
-        Ok(given) => given,
-        Err(stop) => {
+pub fn run(args: Vec<OsString>) -> u8 {
+    let flags = match goflag::parse(FLAGS, args) {
+        Ok(flags) => flags,
+        Err(error) => {
             let usage = goflag::usage("etcd-dump-metrics", FLAGS);
-            let (why, code) = match stop {
-                Stop::Help => (String::new(), 0),
-                Stop::Wrong(why) => (why + "\n", 2),
+            let (reason, code) = match error {
+                ParseError::Help => (String::new(), 0),
+                ParseError::Invalid(reason) => (reason + "\n", 2),
             };
-            tell_bare(why + &usage);
+            eprint(reason + &usage);
             return code;
         }
     };
-    let (address, version) = (given.text(FLAGS, "addr"), given.text(FLAGS, "download-ver"));
-    let debug = given.is_true(FLAGS, "debug");
+    let (address, version) = (flags.text(FLAGS, "addr"), flags.text(FLAGS, "download-ver"));
+    let debug = flags.is_true(FLAGS, "debug");
     cobra::finish(match (address, version) {
-        ("", "") => of_two_members(debug),
+        ("", "") => dump_temp_cluster(debug),
         (url, "") => dump(url, debug),
         ("", version) => Err(fatal(format!(
             "-download-ver {version}: downloading is not supported. Start that version and pass its metrics URL: -addr http://127.0.0.1:2379/metrics"
@@ -52,7 +52,7 @@ pub fn run(words: Vec<OsString>) -> u8 {
     })
 }
 
-fn say(debug: bool, text: &str) {
+fn debug_log(debug: bool, text: &str) {
     if debug {
         log(text);
     }
@@ -64,19 +64,19 @@ const KEY: &str = "X19fX3Rlc3Q=";
 fn dump(url: &str, debug: bool) -> Result<(), Exit> {
     let address = web::origin(url).map_err(fatal)?;
     let key = format!("{{\"key\":\"{KEY}\"}}");
-    for (what, path) in [("write", "/v3/kv/put"), ("read", "/v3/kv/range"), ("delete", "/v3/kv/deleterange")] {
-        let asked = web::ask(&address, "POST", path, &key);
-        asked.map_err(|why| fatal(format!("failed to {what} test key: {why}")))?;
+    for (label, path) in [("write", "/v3/kv/put"), ("read", "/v3/kv/range"), ("delete", "/v3/kv/deleterange")] {
+        let result = web::fetch(&address, "POST", path, &key);
+        result.map_err(|reason| fatal(format!("failed to {label} test key: {reason}")))?;
     }
     let watch = format!("{{\"create_request\":{key}}}");
-    web::begin(&address, "/v3/watch", &watch).map_err(|why| fatal(format!("failed to watch test key: {why}")))?;
-    say(debug, &format!("fetching metrics from {url}"));
+    web::touch_stream(&address, "/v3/watch", &watch).map_err(|reason| fatal(format!("failed to watch test key: {reason}")))?;
+    debug_log(debug, &format!("fetching metrics from {url}"));
     let path = url.split_once("://").and_then(|(_, rest)| rest.split_once('/')).map_or("", |(_, path)| path);
     let path = format!("/{}", if path.is_empty() { "metrics" } else { path });
-    let text = web::ask(&address, "GET", &path, "").map_err(|why| fatal(format!("failed to fetch metrics: {why}")))?;
+    let text = web::fetch(&address, "GET", &path, "").map_err(|reason| fatal(format!("failed to fetch metrics: {reason}")))?;
     let mut out = Out::new();
     out.line(listing(&text))?;
-    out.done()
+    out.flush()
 }
 
 /// A metric family: its name, help text, type, gRPC codes and series.
@@ -104,19 +104,19 @@ pub fn listing(text: &str) -> String {
             }
         }
     }
-    metrics.iter_mut().for_each(plain);
+    metrics.iter_mut().for_each(normalize);
     metrics.sort_by(|a, b| a.name.cmp(&b.name));
     let version = metrics.iter().filter(|metric| metric.name.starts_with("etcd_server_version"));
     let version = version.filter_map(|metric| metric.series.first()).next_back().map_or("unknown", String::as_str);
-    let shown: Vec<String> = metrics.iter().map(Metric::shown).collect();
-    format!("# server version: {version}\n\n{}", shown.join("\n\n"))
+    let rendered: Vec<String> = metrics.iter().map(Metric::render).collect();
+    format!("# server version: {version}\n\n{}", rendered.join("\n\n"))
 }
 
 impl Metric {
-    fn shown(&self) -> String {
+    fn render(&self) -> String {
         let mut text = String::new();
-        for (what, value) in [("name", &self.name), ("description", &self.help), ("type", &self.kind)] {
-            text += &format!("# {what}: {}\n", go::quote(value));
+        for (label, value) in [("name", &self.name), ("description", &self.help), ("type", &self.kind)] {
+            text += &format!("# {label}: {}\n", go::quote(value));
         }
         if !self.codes.is_empty() {
             text += "# gRPC codes: \n";
@@ -127,7 +127,7 @@ impl Metric {
 }
 
 /// Replaces cluster-specific label values with placeholders.
-fn plain(metric: &mut Metric) {
+fn normalize(metric: &mut Metric) {
     match metric.name.as_str() {
         "etcd_network_active_peers" => {
             let peers = "{Local=\"LOCAL_NODE_ID\",Remote=\"REMOTE_PEER_NODE_ID\"}";
@@ -140,7 +140,7 @@ fn plain(metric: &mut Metric) {
             metric.series = vec![format!("{}{{From=\"REMOTE_PEER_NODE_ID\"}}", metric.name)];
         }
         "etcd_network_peer_round_trip_time_seconds" => {
-            let masked: BTreeSet<String> = metric.series.iter().map(|series| masked(series)).collect();
+            let masked: BTreeSet<String> = metric.series.iter().map(|series| mask_peer_id(series)).collect();
             metric.series = masked.into_iter().collect();
         }
         "grpc_server_handled_total" => {
@@ -164,7 +164,7 @@ fn plain(metric: &mut Metric) {
 }
 
 /// Replaces the peer ID in a series with a placeholder.
-fn masked(series: &str) -> String {
+fn mask_peer_id(series: &str) -> String {
     const BEFORE: &str = "To=\"";
     let Some((head, rest)) = series.split_once(BEFORE) else { return series.to_owned() };
     let Some((_, tail)) = rest.split_once('"') else { return series.to_owned() };
@@ -172,32 +172,32 @@ fn masked(series: &str) -> String {
 }
 
 /// A temporary cluster that is killed and deleted on drop.
-struct Members {
+struct TempCluster {
     processes: Vec<Child>,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
-impl Drop for Members {
+impl Drop for TempCluster {
     fn drop(&mut self) {
         for process in &mut self.processes {
             let _ = process.kill();
             let _ = process.wait();
         }
         // Ignore errors, because a leftover in the temporary directory is harmless.
-        let _ = std::fs::remove_dir_all(&self.folder);
+        let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
 
 /// Time allowed for the two members to start and connect to each other.
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
 /// Starts a two-member cluster from the `etcd` binary next to this program, and dumps the first member's metrics.
-fn of_two_members(debug: bool) -> Result<(), Exit> {
+fn dump_temp_cluster(debug: bool) -> Result<(), Exit> {
     let (members, address) = start(debug).map_err(fatal)?;
-    let end = Instant::now() + START;
+    let end = Instant::now() + START_TIMEOUT;
     // Peer metrics appear only after the members have exchanged messages.
-    while !web::ask(&address, "GET", "/metrics", "").is_ok_and(|text| {
+    while !web::fetch(&address, "GET", "/metrics", "").is_ok_and(|text| {
         text.contains("\netcd_network_peer_round_trip_time_seconds_count{")
             && text.contains("\netcd_network_active_peers{")
     }) {
@@ -206,14 +206,14 @@ fn of_two_members(debug: bool) -> Result<(), Exit> {
         }
         std::thread::sleep(POLL);
     }
-    say(debug, "started a cluster of two members");
+    debug_log(debug, "started a cluster of two members");
     let outcome = dump(&format!("{address}/metrics"), debug);
     drop(members);
     outcome
 }
 
-fn start(debug: bool) -> Result<(Members, web::Origin), String> {
-    let text = |e: std::io::Error| go::os_text(&e);
+fn start(debug: bool) -> Result<(TempCluster, web::Origin), String> {
+    let text = |e: std::io::Error| go::format_os_error(&e);
     let program = std::env::current_exe().map_err(text)?.with_file_name("etcd");
     let program = if program.exists() { program } else { PathBuf::from("etcd") };
     // Bind all four listeners at once, so that the ports are distinct.
@@ -221,18 +221,18 @@ fn start(debug: bool) -> Result<(Members, web::Origin), String> {
     let ports: Result<Vec<u16>, _> =
         listeners.map_err(text)?.iter().map(|l| l.local_addr().map(|a| a.port())).collect();
     let urls: Vec<String> = ports.map_err(text)?.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
-    let folder = std::env::temp_dir().join(format!("etcd-dump-metrics-{}", std::process::id()));
+    let dir = std::env::temp_dir().join(format!("etcd-dump-metrics-{}", std::process::id()));
     let cluster = format!("s1={},s2={}", urls[1], urls[3]);
-    let mut members = Members { processes: Vec::new(), folder };
+    let mut members = TempCluster { processes: Vec::new(), dir };
     for (name, urls) in [("s1", &urls[0..2]), ("s2", &urls[2..4])] {
         let mut command = Command::new(&program);
         command.args(["--name", name, "--initial-cluster", &cluster, "--initial-cluster-token", "tkn"]);
         command.args(["--listen-client-urls", &urls[0], "--advertise-client-urls", &urls[0]]);
         command.args(["--listen-peer-urls", &urls[1], "--initial-advertise-peer-urls", &urls[1]]);
-        command.arg("--data-dir").arg(members.folder.join(name));
+        command.arg("--data-dir").arg(members.dir.join(name));
         command.stdin(Stdio::null()).stdout(Stdio::null());
         command.stderr(if debug { Stdio::inherit() } else { Stdio::null() });
-        let started = command.spawn().map_err(|e| format!("{}: {}", program.display(), go::os_text(&e)))?;
+        let started = command.spawn().map_err(|e| format!("{}: {}", program.display(), go::format_os_error(&e)))?;
         members.processes.push(started);
     }
     let address = web::origin(&urls[0])?;
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn series_stand_without_values_and_ids() {
+    fn listing_omits_values_and_peer_ids() {
         let text = "# HELP b_total What \"b\" is.\n# TYPE b_total counter\nb_total{x=\"a b\"} 7\n\
                     # HELP etcd_network_peer_sent_bytes_total Sent.\n# TYPE etcd_network_peer_sent_bytes_total counter\n\
                     etcd_network_peer_sent_bytes_total{To=\"91bc\"} 1\n\

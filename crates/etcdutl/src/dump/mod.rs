@@ -18,17 +18,17 @@ pub use metrics::run as metrics;
 #[doc(hidden)]
 pub mod decoders {
     pub use super::goflag::{Flag, Kind, parse as flags};
-    pub use super::logs::normal;
+    pub use super::logs::decode_normal_entry;
     pub use super::metrics::listing;
-    pub use super::records::decoded;
+    pub use super::records::format_decoded;
     pub use super::web::body_of;
 }
 
-use cobra::{Exit, tell};
+use cobra::{Exit, eprint_line};
 
 /// Writes a line to standard error in the format of Go's `log` package.
 fn log(text: impl std::fmt::Display) {
-    tell(format!("{} {text}", jiff::Zoned::now().strftime("%Y/%m/%d %H:%M:%S")));
+    eprint_line(format!("{} {text}", jiff::Zoned::now().strftime("%Y/%m/%d %H:%M:%S")));
 }
 
 /// Logs `text` and returns exit code 1, like Go's `log.Fatal`.

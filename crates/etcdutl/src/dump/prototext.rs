@@ -17,30 +17,30 @@ pub fn descriptor(name: &str) -> MessageDescriptor {
 }
 
 /// Formats a message as gogo/protobuf does: fields in declaration order, each followed by a space.
-pub fn old(message: &DynamicMessage) -> String {
+pub fn gogo_text(message: &DynamicMessage) -> String {
     let mut fields: Vec<FieldDescriptor> = message.descriptor().fields().collect();
     fields.sort_by_key(|field| field.path().to_vec());
     let mut text = String::new();
     for field in fields.iter().filter(|field| message.has_field(field)) {
         match message.get_field(field).as_ref() {
-            Value::List(items) => items.iter().for_each(|item| text += &old_field(field, item)),
-            item => text += &old_field(field, item),
+            Value::List(items) => items.iter().for_each(|item| text += &gogo_field(field, item)),
+            item => text += &gogo_field(field, item),
         }
     }
     text
 }
 
-fn old_field(field: &FieldDescriptor, value: &Value) -> String {
+fn gogo_field(field: &FieldDescriptor, value: &Value) -> String {
     match value {
-        Value::Message(inner) => format!("{}:<{}> ", field.name(), old(inner)),
+        Value::Message(inner) => format!("{}:<{}> ", field.name(), gogo_text(inner)),
         value => format!("{}:{} ", field.name(), scalar(field, value)),
     }
 }
 
 fn scalar(field: &FieldDescriptor, value: &Value) -> String {
     match (value, field.kind()) {
-        (Value::String(text), _) => octal(text.as_bytes()),
-        (Value::Bytes(bytes), _) => octal(bytes),
+        (Value::String(text), _) => quote_octal(text.as_bytes()),
+        (Value::Bytes(bytes), _) => quote_octal(bytes),
         (Value::EnumNumber(n), Kind::Enum(kind)) => {
             kind.get_value(*n).map_or_else(|| n.to_string(), |value| value.name().to_owned())
         }
@@ -56,7 +56,7 @@ fn scalar(field: &FieldDescriptor, value: &Value) -> String {
 }
 
 /// Quotes bytes, escaping everything but printable ASCII as three octal digits.
-pub fn octal(bytes: &[u8]) -> String {
+pub fn quote_octal(bytes: &[u8]) -> String {
     let mut text = String::from("\"");
     for byte in bytes {
         match byte {
@@ -73,7 +73,7 @@ pub fn octal(bytes: &[u8]) -> String {
 }
 
 /// Quotes bytes as protobuf-go does: valid UTF-8 is kept, and control characters and invalid bytes are hex-escaped.
-pub fn hexed(bytes: &[u8]) -> String {
+pub fn quote_hex(bytes: &[u8]) -> String {
     let mut text = String::from("\"");
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {

@@ -1,10 +1,10 @@
 //! Human-readable formatting of the records in the backend's buckets.
 
-use super::prototext::hexed;
+use super::prototext::quote_hex;
 use api::pb::{authpb, leasepb, mvccpb};
 
 /// Formats a record as its quoted key and value, without decoding.
-pub fn plain(key: &[u8], value: &[u8]) -> String {
+pub fn format_raw(key: &[u8], value: &[u8]) -> String {
     format!("key={}, value={}", go::quote(key), go::quote(value))
 }
 
@@ -12,17 +12,17 @@ pub fn plain(key: &[u8], value: &[u8]) -> String {
 ///
 /// # Errors
 /// Fails if the record is not valid for the bucket.
-pub fn decoded(bucket: &[u8], key: &[u8], value: &[u8]) -> Result<String, String> {
+pub fn format_decoded(bucket: &[u8], key: &[u8], value: &[u8]) -> Result<String, String> {
     let line = match bucket {
-        b"key" => revision(key).and_then(|rev| pair(&rev, value)),
+        b"key" => revision(key).and_then(|rev| format_key_value(&rev, value)),
         b"lease" => lease(key, value),
         b"auth" => auth(key, value),
         b"authRoles" => role(value),
         b"authUsers" => user(value),
         b"meta" => meta(key, value),
-        _ => Ok(plain(key, value)),
+        _ => Ok(format_raw(key, value)),
     };
-    line.map_err(|why| format!("{why}: {}", plain(key, value)))
+    line.map_err(|reason| format!("{reason}: {}", format_raw(key, value)))
 }
 
 /// Formats a revision key as Go etcd prints it.
@@ -30,7 +30,7 @@ pub fn decoded(bucket: &[u8], key: &[u8], value: &[u8]) -> Result<String, String
 /// # Errors
 /// Fails if `key` is not a valid revision.
 pub fn revision(key: &[u8]) -> Result<String, String> {
-    let (main, sub, tombstone) = numbers(key)?;
+    let (main, sub, tombstone) = parse_revision(key)?;
     Ok(format!("{{Revision:{{Main:{main} Sub:{sub}}} tombstone:{tombstone}}}"))
 }
 
@@ -38,7 +38,7 @@ pub fn revision(key: &[u8]) -> Result<String, String> {
 ///
 /// # Errors
 /// Fails if `key` is not a valid revision.
-pub fn numbers(key: &[u8]) -> Result<(i64, i64, bool), String> {
+pub fn parse_revision(key: &[u8]) -> Result<(i64, i64, bool), String> {
     let number = |at: usize| key.get(at..at + 8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes);
     let (main, sub) = match (key.len(), number(0), number(9)) {
         (17 | 18, Some(main), Some(sub)) => (main, sub),
@@ -61,7 +61,7 @@ fn message<M: api::wire::Message>(value: &[u8]) -> Result<M, String> {
 ///
 /// # Errors
 /// Fails if `value` is not an encoded `KeyValue`.
-pub fn pair(revision: &str, value: &[u8]) -> Result<String, String> {
+pub fn format_key_value(revision: &str, value: &[u8]) -> Result<String, String> {
     let kv: mvccpb::KeyValue = message(value)?;
     Ok(format!(
         "rev={revision}, value=[key {} | val {} | created {} | mod {} | ver {}]",
@@ -104,7 +104,7 @@ fn role(value: &[u8]) -> Result<String, String> {
             2 => Some("permType:READWRITE".to_owned()),
             other => Some(format!("permType:{other}")),
         };
-        let bytes = |name: &str, bytes: &[u8]| (!bytes.is_empty()).then(|| format!("{name}:{}", hexed(bytes)));
+        let bytes = |name: &str, bytes: &[u8]| (!bytes.is_empty()).then(|| format!("{name}:{}", quote_hex(bytes)));
         let fields = [kind, bytes("key", &permission.key), bytes("range_end", &permission.range_end)];
         fields.into_iter().flatten().collect::<Vec<_>>().join(" ")
     };
@@ -127,10 +127,10 @@ fn meta(key: &[u8], value: &[u8]) -> Result<String, String> {
     let text = match key {
         b"consistent_index" | b"term" => number(value)?.to_string(),
         b"scheduledCompactRev" | b"finishedCompactRev" => {
-            let (main, sub, _) = numbers(value)?;
+            let (main, sub, _) = parse_revision(value)?;
             format!("{{{main} {sub}}}")
         }
-        _ => return Ok(plain(key, value)),
+        _ => return Ok(format_raw(key, value)),
     };
     Ok(format!("key={}, value={text}", go::quote(key)))
 }

@@ -48,11 +48,11 @@ fn send(origin: &Origin, method: &str, path: &str, body: &str, limit: u64) -> Re
          Content-Length: {len}\r\n\r\n{body}"
     );
     let response = async {
-        let stream = TcpStream::connect(&authority).await.map_err(|e| go::os_text(&e))?;
+        let stream = TcpStream::connect(&authority).await.map_err(|e| go::format_os_error(&e))?;
         if !origin.is_tls {
             return exchange(stream, &request, limit).await;
         }
-        let client = tls::Client::new(tls::Live::open(tls::Settings::default())?, &["http/1.1"])?;
+        let client = tls::Client::new(tls::CertStore::open(tls::Settings::default())?, &["http/1.1"])?;
         exchange(client.connect(&origin.host, stream).await?, &request, limit).await
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -77,7 +77,7 @@ async fn exchange(
 ///
 /// # Errors
 /// Returns an error if the connection fails or the status is not 200.
-pub fn ask(origin: &Origin, method: &str, path: &str, body: &str) -> Result<String, String> {
+pub fn fetch(origin: &Origin, method: &str, path: &str, body: &str) -> Result<String, String> {
     let response = send(origin, method, path, body, RESPONSE_MAX).map_err(|e| e.to_string());
     response.and_then(|response| body_of(&response)).map_err(|e| format!("{method} {origin}{path}: {e}"))
 }
@@ -86,7 +86,7 @@ pub fn ask(origin: &Origin, method: &str, path: &str, body: &str) -> Result<Stri
 ///
 /// # Errors
 /// Returns an error if the connection fails.
-pub fn begin(origin: &Origin, path: &str, body: &str) -> Result<(), String> {
+pub fn touch_stream(origin: &Origin, path: &str, body: &str) -> Result<(), String> {
     send(origin, "POST", path, body, 1).map(drop).map_err(|e| format!("POST {origin}{path}: {e}"))
 }
 
@@ -94,18 +94,18 @@ pub fn begin(origin: &Origin, path: &str, body: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// Fails if the response is malformed or truncated, or its status is not 200.
-pub fn body_of(answer: &[u8]) -> Result<String, String> {
+pub fn body_of(response: &[u8]) -> Result<String, String> {
     const END: &[u8] = b"\r\n\r\n";
-    let end = answer.windows(END.len()).position(|bytes| bytes == END).ok_or("incomplete HTTP response headers")?;
-    let head = String::from_utf8_lossy(&answer[..end]);
-    let body = &answer[end + END.len()..];
+    let end = response.windows(END.len()).position(|bytes| bytes == END).ok_or("incomplete HTTP response headers")?;
+    let head = String::from_utf8_lossy(&response[..end]);
+    let body = &response[end + END.len()..];
     let mut lines = head.lines();
     let status = lines.next().unwrap_or_default();
     let chunked = lines.any(|line| {
         let (name, value) = line.split_once(':').unwrap_or_default();
         name.eq_ignore_ascii_case("transfer-encoding") && value.trim().eq_ignore_ascii_case("chunked")
     });
-    let body = if chunked { whole(body)? } else { body.to_vec() };
+    let body = if chunked { decode_chunked(body)? } else { body.to_vec() };
     let body = String::from_utf8_lossy(&body).into_owned();
     match status.split(' ').nth(1) {
         Some("200") if status.starts_with("HTTP/1.") => Ok(body),
@@ -114,11 +114,11 @@ pub fn body_of(answer: &[u8]) -> Result<String, String> {
 }
 
 /// Decodes a body with chunked transfer encoding.
-fn whole(mut rest: &[u8]) -> Result<Vec<u8>, String> {
-    const CUT: &str = "truncated HTTP response";
+fn decode_chunked(mut rest: &[u8]) -> Result<Vec<u8>, String> {
+    const TRUNCATED: &str = "truncated HTTP response";
     let mut body = Vec::new();
     loop {
-        let end = rest.windows(2).position(|bytes| bytes == b"\r\n").ok_or(CUT)?;
+        let end = rest.windows(2).position(|bytes| bytes == b"\r\n").ok_or(TRUNCATED)?;
         let line = String::from_utf8_lossy(&rest[..end]).into_owned();
         let digits = line.split(';').next().unwrap_or_default().trim();
         let len = usize::from_str_radix(digits, 16).map_err(|_| format!("invalid chunk length {digits:?}"))?;
@@ -126,8 +126,8 @@ fn whole(mut rest: &[u8]) -> Result<Vec<u8>, String> {
         if len == 0 {
             return Ok(body);
         }
-        body.extend_from_slice(rest.get(..len).ok_or(CUT)?);
-        rest = rest[len..].strip_prefix(b"\r\n").ok_or(CUT)?;
+        body.extend_from_slice(rest.get(..len).ok_or(TRUNCATED)?);
+        rest = rest[len..].strip_prefix(b"\r\n").ok_or(TRUNCATED)?;
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bodies_are_read_whole_or_not_at_all() {
+    fn truncated_bodies_are_rejected() {
         assert_eq!(body_of(b"HTTP/1.1 200 OK\r\nA: b\r\n\r\nxy"), Ok("xy".into()));
         let chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;q=1\r\nxy\r\n1\r\nz\r\n0\r\n\r\n";
         assert_eq!(body_of(chunked), Ok("xyz".into()));

@@ -1,181 +1,181 @@
 //! bbolt's consistency check. Reports all errors in a database file, with bbolt's messages.
 
 use super::tree::Bucket;
-use super::{Kind, Page, Raw, Root};
+use super::{Kind, Page, RawDb, Root};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of errors reported.
-const FAULTS_MAX: usize = 10_000;
+const ERRORS_MAX: usize = 10_000;
 /// Maximum bucket nesting and tree depth that the check descends into.
 const NESTED_MAX: usize = 64;
 
 /// Function that formats keys in error messages.
-pub type Shown = fn(&[u8]) -> String;
+pub type KeyFormatter = fn(&[u8]) -> String;
 
 struct Check<'a> {
-    raw: &'a Raw,
+    raw: &'a RawDb,
     end: u64,
-    shown: Shown,
+    format_key: KeyFormatter,
     free: BTreeSet<u64>,
     /// Pages found to be reachable so far.
     reached: BTreeSet<u64>,
-    faults: Vec<String>,
+    errors: Vec<String>,
 }
 
 /// Checks the newest state of the database and returns the errors found. With `from`, checks only the subtree at that page.
 ///
 /// # Errors
 /// Fails if neither meta page is valid.
-pub fn check(raw: &Raw, from: Option<u64>, shown: Shown) -> Result<Vec<String>, String> {
-    let (_, meta) = raw.newest().ok_or("invalid database")?;
-    let (free, faults) = (BTreeSet::new(), Vec::new());
-    let mut check = Check { raw, end: meta.end, shown, free, reached: BTreeSet::from([0, 1]), faults };
+pub fn check(raw: &RawDb, from: Option<u64>, format_key: KeyFormatter) -> Result<Vec<String>, String> {
+    let (_, meta) = raw.newest_meta().ok_or("invalid database")?;
+    let (free, errors) = (BTreeSet::new(), Vec::new());
+    let mut check = Check { raw, end: meta.end, format_key, free, reached: BTreeSet::from([0, 1]), errors };
     if meta.has_freelist() {
-        check.stored_list(meta.freelist);
-    } else if let (Some(_), Ok(used)) = (from, raw.used()) {
+        check.check_freelist(meta.freelist);
+    } else if let (Some(_), Ok(used)) = (from, raw.reachable_pages()) {
         // Treat unreachable pages as free. Only a partial check needs this, because a full check visits only reachable pages.
         check.free = (2..meta.end.min(raw.bytes / raw.page_size)).filter(|id| !used.contains(id)).collect();
     }
-    let outermost = Bucket { root: Root::Page(meta.root), sequence: meta.sequence };
+    let root_bucket = Bucket { root: Root::Page(meta.root), sequence: meta.sequence };
     match from {
         Some(page) if !(2..meta.end).contains(&page) => {
-            check.fault(format!("page ID ({page}) out of range [2, {})", meta.end));
+            check.report(format!("page ID ({page}) out of range [2, {})", meta.end));
         }
         Some(page) => {
-            check.invariants(page);
+            check.check_tree(page);
             check.buckets_below(&Root::Page(page), 0);
         }
         None => {
-            check.bucket(&outermost, 0);
+            check.bucket(&root_bucket, 0);
             // Without a stored freelist, unreachable pages are free by definition.
             if meta.has_freelist() {
                 let lost = (0..meta.end.min(raw.bytes / raw.page_size)).filter(|id| !check.reached.contains(id));
-                let lost: Vec<u64> = lost.filter(|id| !check.free.contains(id)).take(FAULTS_MAX).collect();
-                lost.into_iter().for_each(|id| check.fault(format!("page {id}: unreachable unfreed")));
+                let lost: Vec<u64> = lost.filter(|id| !check.free.contains(id)).take(ERRORS_MAX).collect();
+                lost.into_iter().for_each(|id| check.report(format!("page {id}: unreachable unfreed")));
             }
         }
     }
-    Ok(check.faults)
+    Ok(check.errors)
 }
 
-fn way_text(way: &[u64]) -> String {
-    let ids: Vec<String> = way.iter().map(u64::to_string).collect();
+fn format_stack(ancestors: &[u64]) -> String {
+    let ids: Vec<String> = ancestors.iter().map(u64::to_string).collect();
     format!("[{}]", ids.join(" "))
 }
 
 impl Check<'_> {
-    fn fault(&mut self, text: String) {
-        if self.faults.len() < FAULTS_MAX {
-            self.faults.push(text);
+    fn report(&mut self, text: String) {
+        if self.errors.len() < ERRORS_MAX {
+            self.errors.push(text);
         }
     }
 
-    fn stored_list(&mut self, id: u64) {
+    fn check_freelist(&mut self, id: u64) {
         let page = match self.raw.page(id) {
             Ok(page) if page.kind() == Kind::Freelist => page,
-            Ok(page) => return self.fault(format!("invalid freelist page: {id}, page type is {}", page.kind())),
-            Err(why) => return self.fault(format!("page {id}: {why}")),
+            Ok(page) => return self.report(format!("invalid freelist page: {id}, page type is {}", page.kind())),
+            Err(reason) => return self.report(format!("page {id}: {reason}")),
         };
         self.reached.extend(id..=id + page.overflow());
         let (_, pages) = page.freelist();
         for id in pages.collect::<Vec<_>>() {
             if !self.free.insert(id) {
-                self.fault(format!("page {id}: already freed"));
+                self.report(format!("page {id}: already freed"));
             }
         }
     }
 
     fn bucket(&mut self, bucket: &Bucket, depth: usize) {
         if let Root::Page(id) = bucket.root {
-            self.invariants(id);
+            self.check_tree(id);
             self.buckets_below(&bucket.root, depth);
         }
     }
 
     fn buckets_below(&mut self, root: &Root, depth: usize) {
         if depth > NESTED_MAX {
-            return self.fault("buckets are nested too deeply; the file may contain a cycle".into());
+            return self.report("buckets are nested too deeply; the file may contain a cycle".into());
         }
         match self.raw.buckets_in(root) {
             Ok(buckets) => buckets.iter().for_each(|(_, bucket)| self.bucket(bucket, depth + 1)),
             // The page walk has normally reported the unreadable page already.
-            Err(why) if self.faults.is_empty() => self.fault(why),
+            Err(reason) if self.errors.is_empty() => self.report(reason),
             Err(_) => {}
         }
     }
 
-    fn invariants(&mut self, root: u64) {
+    fn check_tree(&mut self, root: u64) {
         let raw = self.raw;
-        let walked = raw.walk(&Root::Page(root), &mut |page, way| {
+        let walked = raw.walk(&Root::Page(root), &mut |page, ancestors| {
             match page {
-                Ok(page) => self.page(page, way),
-                Err(why) => self.fault(format!("page {}: {why}", way.last().copied().unwrap_or_default())),
+                Ok(page) => self.page(page, ancestors),
+                Err(reason) => self.report(format!("page {}: {reason}", ancestors.last().copied().unwrap_or_default())),
             }
-            if self.faults.len() < FAULTS_MAX { Ok(()) } else { Err("too many errors".into()) }
+            if self.errors.len() < ERRORS_MAX { Ok(()) } else { Err("too many errors".into()) }
         });
         if walked.is_ok() {
-            self.keys(root, None, None, &mut Vec::new());
+            self.check_key_order(root, None, None, &mut Vec::new());
         }
     }
 
-    fn page(&mut self, page: &Page, way: &[u64]) {
-        let (id, stack) = (page.id(), way_text(way));
+    fn page(&mut self, page: &Page, ancestors: &[u64]) {
+        let (id, stack) = (page.id(), format_stack(ancestors));
         if id > self.end {
-            self.fault(format!("page {id}: out of bounds: {} (stack: {stack})", self.end));
+            self.report(format!("page {id}: out of bounds: {} (stack: {stack})", self.end));
         }
         for id in id..=id + page.overflow() {
             if !self.reached.insert(id) {
-                self.fault(format!("page {id}: multiple references (stack: {stack})"));
+                self.report(format!("page {id}: multiple references (stack: {stack})"));
             }
         }
         if self.free.contains(&id) {
-            self.fault(format!("page {id}: reachable freed"));
+            self.report(format!("page {id}: reachable freed"));
         } else if !matches!(page.kind(), Kind::Branch | Kind::Leaf) {
-            self.fault(format!("page {id}: invalid type: {} (stack: {stack})", page.kind()));
+            self.report(format!("page {id}: invalid type: {} (stack: {stack})", page.kind()));
         }
     }
 
     /// Checks that the keys under page `id` are sorted and within the bounds set by its parent. Returns the last key.
-    fn keys(&mut self, id: u64, low: Option<&[u8]>, high: Option<&[u8]>, way: &mut Vec<u64>) -> Option<Vec<u8>> {
+    fn check_key_order(&mut self, id: u64, low: Option<&[u8]>, high: Option<&[u8]>, ancestors: &mut Vec<u64>) -> Option<Vec<u8>> {
         // The page walk has already reported unreadable pages and excessive depth.
-        if way.len() > NESTED_MAX {
+        if ancestors.len() > NESTED_MAX {
             return None;
         }
         let page = self.raw.page(id).ok()?;
-        way.push(id);
+        ancestors.push(id);
         let elements: BTreeMap<usize, _> = (0..page.count()).filter_map(|n| Some((n, page.element(n).ok()?))).collect();
         let mut last = low.map(<[u8]>::to_vec);
         for (index, element) in &elements {
             let before = last.clone();
-            let (of, kind) = if page.kind() == Kind::Branch { (element.child, "branch") } else { (id, "leaf") };
-            self.order((of, kind, *index), element.key, before.as_deref(), high, way);
+            let (page_id, kind) = if page.kind() == Kind::Branch { (element.child, "branch") } else { (id, "leaf") };
+            self.order((page_id, kind, *index), element.key, before.as_deref(), high, ancestors);
             last = match page.kind() {
                 Kind::Branch => {
                     let next = elements.get(&(index + 1)).map(|next| next.key).or(high);
-                    self.keys(element.child, Some(element.key), next, way)
+                    self.check_key_order(element.child, Some(element.key), next, ancestors)
                 }
                 _ => Some(element.key.to_vec()),
             };
         }
-        way.pop();
+        ancestors.pop();
         if elements.is_empty() { None } else { last }
     }
 
-    fn order(&mut self, at: (u64, &str, usize), key: &[u8], before: Option<&[u8]>, high: Option<&[u8]>, way: &[u64]) {
-        let ((page, kind, index), shown, stack) = (at, self.shown, way_text(way));
-        let name = format!("key[{index}]=(hex){} on {kind} page({page})", shown(key));
-        let above = before.map(shown).unwrap_or_default();
+    fn order(&mut self, at: (u64, &str, usize), key: &[u8], before: Option<&[u8]>, high: Option<&[u8]>, ancestors: &[u64]) {
+        let ((page, kind, index), format_key, stack) = (at, self.format_key, format_stack(ancestors));
+        let name = format!("key[{index}]=(hex){} on {kind} page({page})", format_key(key));
+        let above = before.map(format_key).unwrap_or_default();
         if index == 0 && before.is_some_and(|before| before > key) {
-            self.fault(format!("the first {name} needs to be >= the key in the ancestor ({above}). Stack: {stack}"));
+            self.report(format!("the first {name} needs to be >= the key in the ancestor ({above}). Stack: {stack}"));
         }
         if index > 0 && before.is_some_and(|before| before > key) {
-            self.fault(format!("{name} needs to be > (found <) than previous element (hex){above}. Stack: {stack}"));
+            self.report(format!("{name} needs to be > (found <) than previous element (hex){above}. Stack: {stack}"));
         }
         if index > 0 && before == Some(key) {
-            self.fault(format!("{name} needs to be > (found =) than previous element (hex){above}. Stack: {stack}"));
+            self.report(format!("{name} needs to be > (found =) than previous element (hex){above}. Stack: {stack}"));
         }
         if high.is_some_and(|high| key >= high) {
-            self.fault(format!(
+            self.report(format!(
                 "{name} needs to be < than key of the next element in ancestor (hex){above}. Pages stack: {stack}"
             ));
         }

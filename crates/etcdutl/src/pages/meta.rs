@@ -5,12 +5,12 @@
 //! | FNV-1a 64 of the 56 bytes before
 //! ```
 
-use super::{HEADER, half, word};
+use super::{HEADER, read_u32, read_u64};
 use std::hash::Hasher as _;
 
 /// Size of the meta fields that follow the page header, in bytes.
 pub(super) const BYTES: usize = 64;
-const SUMMED: usize = 56;
+const CHECKSUMMED_BYTES: usize = 56;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
@@ -29,14 +29,14 @@ pub struct Meta {
     pub freelist: u64,
     pub end: u64,
     pub txid: u64,
-    pub sum: u64,
+    pub checksum: u64,
 }
 
 impl Meta {
     /// Decodes a meta page, or returns `None` if `page` is too short.
-    pub fn of_page(page: &[u8]) -> Option<Meta> {
-        let field = |n: usize| half(page, HEADER + 4 * n);
-        let long = |n: usize| word(page, HEADER + 16 + 8 * n);
+    pub fn from_page(page: &[u8]) -> Option<Meta> {
+        let field = |n: usize| read_u32(page, HEADER + 4 * n);
+        let long = |n: usize| read_u64(page, HEADER + 16 + 8 * n);
         Some(Meta {
             magic: field(0)?,
             version: field(1)?,
@@ -47,7 +47,7 @@ impl Meta {
             freelist: long(2)?,
             end: long(3)?,
             txid: long(4)?,
-            sum: long(5)?,
+            checksum: long(5)?,
         })
     }
 
@@ -56,7 +56,7 @@ impl Meta {
         for (n, value) in [self.magic, self.version, self.page_size, self.flags].into_iter().enumerate() {
             bytes[4 * n..4 * n + 4].copy_from_slice(&value.to_le_bytes());
         }
-        let long = [self.root, self.sequence, self.freelist, self.end, self.txid, self.sum];
+        let long = [self.root, self.sequence, self.freelist, self.end, self.txid, self.checksum];
         for (n, value) in long.into_iter().enumerate() {
             bytes[16 + 8 * n..24 + 8 * n].copy_from_slice(&value.to_le_bytes());
         }
@@ -64,14 +64,14 @@ impl Meta {
     }
 
     /// Encodes the fields into `page`, after the page header.
-    pub fn put(&self, page: &mut [u8]) {
+    pub fn write_to(&self, page: &mut [u8]) {
         page[HEADER..HEADER + BYTES].copy_from_slice(&self.bytes());
     }
 
     /// Computes the checksum of the current field values.
-    pub fn right_sum(&self) -> u64 {
+    pub fn compute_checksum(&self) -> u64 {
         let mut hash = fnv::FnvHasher::default();
-        hash.write(&self.bytes()[..SUMMED]);
+        hash.write(&self.bytes()[..CHECKSUMMED_BYTES]);
         hash.finish()
     }
 
@@ -80,19 +80,19 @@ impl Meta {
     }
 
     /// Returns bbolt's error message if the meta page is invalid.
-    pub fn fault(&self) -> Option<&'static str> {
+    pub fn validation_error(&self) -> Option<&'static str> {
         match () {
             () if !self.has_magic() => Some("invalid database"),
             () if self.version != VERSION => Some("version mismatch"),
-            () if self.sum != self.right_sum() => Some("checksum error"),
+            () if self.checksum != self.compute_checksum() => Some("checksum error"),
             () => None,
         }
     }
 
     /// Returns a copy with the magic number, version and flags reset and the checksum recomputed.
-    pub fn mended(mut self) -> Meta {
+    pub fn repaired(mut self) -> Meta {
         (self.magic, self.version, self.flags) = (MAGIC, VERSION, 4);
-        self.sum = self.right_sum();
+        self.checksum = self.compute_checksum();
         self
     }
 

@@ -29,14 +29,14 @@ const ELEMENT: usize = 16;
 const PAGE_BYTES: std::ops::RangeInclusive<u32> = 512..=1 << 20;
 
 /// A bbolt file opened for reading raw pages.
-pub struct Raw {
+pub struct RawDb {
     file: Box<dyn File>,
     bytes: u64,
     pub page_size: u64,
     /// The high-water mark: the first never-used page, according to the meta page in use.
-    pub end: u64,
+    pub high_water_mark: u64,
     /// Remaining budget of page reads, which stops cycles.
-    left: Cell<u64>,
+    read_budget: Cell<u64>,
 }
 
 /// The type of a page.
@@ -81,11 +81,11 @@ pub struct Element<'a> {
     end: usize,
 }
 
-pub(crate) fn word(bytes: &[u8], at: usize) -> Option<u64> {
+pub(crate) fn read_u64(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(at..at.checked_add(8)?)?.try_into().ok()?))
 }
 
-fn half(bytes: &[u8], at: usize) -> Option<u32> {
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(at..at.checked_add(4)?)?.try_into().ok()?))
 }
 
@@ -99,7 +99,7 @@ impl Page {
     }
 
     pub fn id(&self) -> u64 {
-        word(&self.bytes, 0).unwrap_or_default()
+        read_u64(&self.bytes, 0).unwrap_or_default()
     }
 
     pub fn kind(&self) -> Kind {
@@ -117,7 +117,7 @@ impl Page {
     }
 
     pub fn overflow(&self) -> u64 {
-        half(&self.bytes, 12).unwrap_or_default().into()
+        read_u32(&self.bytes, 12).unwrap_or_default().into()
     }
 
     /// Returns the element at `index`, which must be less than [`Page::count`].
@@ -132,7 +132,7 @@ impl Page {
 
     fn element_as(&self, index: usize, is_leaf: bool) -> Option<Element<'_>> {
         let at = HEADER + index * ELEMENT;
-        let field = |n: usize| Some(half(&self.bytes, at + 4 * n)? as usize);
+        let field = |n: usize| Some(read_u32(&self.bytes, at + 4 * n)? as usize);
         let (pos, key_len, value_len) = match is_leaf {
             true => (field(1)?, field(2)?, field(3)?),
             false => (field(0)?, field(1)?, 0),
@@ -141,7 +141,7 @@ impl Page {
         Some(Element {
             key: self.bytes.get(start..middle)?,
             value: self.bytes.get(middle..middle + value_len)?,
-            child: if is_leaf { 0 } else { word(&self.bytes, at + 8)? },
+            child: if is_leaf { 0 } else { read_u64(&self.bytes, at + 8)? },
             is_bucket: is_leaf && field(0)? & 1 != 0,
             end: pos + key_len + value_len,
         })
@@ -151,7 +151,7 @@ impl Page {
     ///
     /// # Errors
     /// Fails if the last element points outside the page.
-    pub fn used(&self) -> Result<usize, String> {
+    pub fn used_bytes(&self) -> Result<usize, String> {
         match self.count() {
             0 => Ok(HEADER),
             count => Ok(HEADER + (count - 1) * ELEMENT + self.element(count - 1)?.end),
@@ -160,12 +160,12 @@ impl Page {
 
     /// Returns the count that a freelist page declares, and the page IDs that it actually contains.
     pub fn freelist(&self) -> (u64, impl Iterator<Item = u64>) {
-        const MANY: usize = 0xffff;
+        const COUNT_OVERFLOW: usize = 0xffff;
         let (count, first) = match self.count() {
-            MANY => (word(&self.bytes, HEADER).unwrap_or_default(), HEADER + 8),
+            COUNT_OVERFLOW => (read_u64(&self.bytes, HEADER).unwrap_or_default(), HEADER + 8),
             count => (count as u64, HEADER),
         };
-        let pages = self.bytes.get(first..).unwrap_or_default().chunks_exact(8).filter_map(|id| word(id, 0));
+        let pages = self.bytes.get(first..).unwrap_or_default().chunks_exact(8).filter_map(|id| read_u64(id, 0));
         (count, pages.take(usize::try_from(count).unwrap_or(usize::MAX)))
     }
 
@@ -183,29 +183,29 @@ impl Page {
 }
 
 /// Maximum number of pages past the end of a truncated file that are tried and reported individually, as bbolt does.
-const BEHIND_MAX: u64 = 1000;
+const PAGES_PAST_EOF_MAX: u64 = 1000;
 
-impl Raw {
+impl RawDb {
     /// Opens a file without validating it. Only the meta pages can be read through the result.
     ///
     /// # Errors
     /// Fails if the file cannot be opened.
-    pub fn bare(path: &Path) -> Result<Raw, Exit> {
-        let failed = |e: std::io::Error| Exit::error(format!("open {}: {}", path.display(), go::os_text(&e)));
+    pub fn open_unvalidated(path: &Path) -> Result<RawDb, Exit> {
+        let failed = |e: std::io::Error| Exit::error(format!("open {}: {}", path.display(), go::format_os_error(&e)));
         let file = RealDisk::shared().open(path, OpenOptions::read()).map_err(failed)?;
         let bytes = file.len().map_err(failed)?;
-        Ok(Raw { file, bytes, page_size: 0, end: 0, left: Cell::new(0) })
+        Ok(RawDb { file, bytes, page_size: 0, high_water_mark: 0, read_budget: Cell::new(0) })
     }
 
     /// Opens a database by its first meta page, without locking it. Another process may be writing to it.
     ///
     /// # Errors
     /// Fails if the file cannot be opened or is not a bbolt database.
-    pub fn unlocked(path: &Path) -> Result<Raw, Exit> {
-        let raw = Raw::bare(path)?;
-        let meta = raw.meta(0).map_err(|why| Exit::error(format!("read Page size: {why}")))?;
+    pub fn open_unlocked(path: &Path) -> Result<RawDb, Exit> {
+        let raw = RawDb::open_unvalidated(path)?;
+        let meta = raw.meta(0).map_err(|reason| Exit::error(format!("read Page size: {reason}")))?;
         match meta.has_magic() {
-            true => raw.with(path, &meta),
+            true => raw.with_meta(path, &meta),
             false => Err(Exit::error("read Page size: the Meta Page has wrong (unexpected) magic")),
         }
     }
@@ -214,33 +214,33 @@ impl Raw {
     ///
     /// # Errors
     /// Fails if the file cannot be opened, is still locked after `lock_timeout`, or is not a bbolt database.
-    pub fn locked(path: &Path, patience: Duration) -> Result<Raw, Exit> {
-        let raw = Raw::bare(path)?;
+    pub fn open_locked(path: &Path, lock_timeout: Duration) -> Result<RawDb, Exit> {
+        let raw = RawDb::open_unvalidated(path)?;
         let lock = || {
             raw.file
                 .try_lock(LockKind::FlockShared)
-                .map_err(|e| Exit::error(format!("lock {}: {}", path.display(), go::os_text(&e))))
+                .map_err(|e| Exit::error(format!("lock {}: {}", path.display(), go::format_os_error(&e))))
         };
-        if !file::wait_for(patience, lock)? {
-            return Err(file::locked(path));
+        if !file::wait_for(lock_timeout, lock)? {
+            return Err(file::locked_error(path));
         }
-        match raw.newest() {
-            Some((_, meta)) => raw.with(path, &meta),
+        match raw.newest_meta() {
+            Some((_, meta)) => raw.with_meta(path, &meta),
             None => {
-                let fault = raw.meta(0).ok().and_then(|meta| meta.fault()).unwrap_or("the file is too short");
+                let fault = raw.meta(0).ok().and_then(|meta| meta.validation_error()).unwrap_or("the file is too short");
                 Err(Exit::error(format!("invalid database ({}: {fault}); use a backup of the file", path.display())))
             }
         }
     }
 
-    fn with(mut self, path: &Path, meta: &Meta) -> Result<Raw, Exit> {
+    fn with_meta(mut self, path: &Path, meta: &Meta) -> Result<RawDb, Exit> {
         if !PAGE_BYTES.contains(&meta.page_size) || !meta.page_size.is_power_of_two() {
             return Err(Exit::error(format!("{}: invalid page size of {} bytes", path.display(), meta.page_size)));
         }
         self.page_size = meta.page_size.into();
-        self.end = meta.end;
+        self.high_water_mark = meta.end;
         // Allow enough reads for several walks over the whole file.
-        self.left.set(8 * (self.bytes / self.page_size) + 4 * BEHIND_MAX);
+        self.read_budget.set(8 * (self.bytes / self.page_size) + 4 * PAGES_PAST_EOF_MAX);
         Ok(self)
     }
 
@@ -256,24 +256,24 @@ impl Raw {
 
     fn meta_at(&self, offset: u64) -> Result<Meta, String> {
         let bytes = self.read(offset, HEADER + meta::BYTES)?;
-        Meta::of_page(&bytes).ok_or_else(|| "EOF".to_owned())
+        Meta::from_page(&bytes).ok_or_else(|| "EOF".to_owned())
     }
 
     /// Reads meta page 0 or 1 without validating it. Page 1 is located with the page size from page 0.
     ///
     /// # Errors
     /// Fails if the file is too short.
-    pub fn meta(&self, which: u64) -> Result<Meta, String> {
-        match which {
+    pub fn meta(&self, meta_id: u64) -> Result<Meta, String> {
+        match meta_id {
             0 => self.meta_at(0),
             _ => self.meta_at(self.meta_at(0)?.page_size.into()),
         }
     }
 
     /// Returns the page ID and contents of the newest valid meta page.
-    pub fn newest(&self) -> Option<(u64, Meta)> {
-        let sound = |which| self.meta(which).ok().filter(|meta| meta.fault().is_none()).map(|meta| (which, meta));
-        let (first, second) = (sound(0), sound(1));
+    pub fn newest_meta(&self) -> Option<(u64, Meta)> {
+        let valid = |meta_id| self.meta(meta_id).ok().filter(|meta| meta.validation_error().is_none()).map(|meta| (meta_id, meta));
+        let (first, second) = (valid(0), valid(1));
         if second.as_ref().is_some_and(|(_, b)| first.as_ref().is_none_or(|(_, a)| b.txid > a.txid)) {
             return second;
         }
@@ -282,7 +282,7 @@ impl Raw {
 
     /// Returns the page ID at which full scans stop. This is the high-water mark, capped near the end of the file in case the meta page is corrupted.
     pub fn walk_end(&self) -> u64 {
-        self.end.min((self.bytes / self.page_size).saturating_add(BEHIND_MAX))
+        self.high_water_mark.min((self.bytes / self.page_size).saturating_add(PAGES_PAST_EOF_MAX))
     }
 
     /// Reads a page including its overflow pages.
@@ -290,8 +290,8 @@ impl Raw {
     /// # Errors
     /// Fails if the page is past the end of the file, has the wrong ID or has an impossible overflow count.
     pub fn page(&self, id: u64) -> Result<Page, String> {
-        match self.left.get().checked_sub(1) {
-            Some(left) => self.left.set(left),
+        match self.read_budget.get().checked_sub(1) {
+            Some(left) => self.read_budget.set(left),
             None => return Err("page read limit exceeded: the page references form a cycle".into()),
         }
         let at = id.checked_mul(self.page_size).ok_or("EOF")?;
@@ -302,11 +302,11 @@ impl Raw {
         }
         let overflow = page.overflow();
         // Subtract the two meta pages and this page.
-        if overflow >= self.end.saturating_sub(3) && overflow > 0 {
+        if overflow >= self.high_water_mark.saturating_sub(3) && overflow > 0 {
             return Err(format!(
                 "error: invalid value, Page claims to have {overflow} overflow pages (>=hwm={}). Interrupting to avoid \
                  risky OOM",
-                self.end
+                self.high_water_mark
             ));
         }
         match usize::try_from((overflow + 1) * self.page_size) {
@@ -319,7 +319,7 @@ impl Raw {
     ///
     /// # Errors
     /// Fails if the page is past the end of the file.
-    pub fn bytes_of(&self, id: u64) -> Result<Vec<u8>, String> {
+    pub fn page_bytes(&self, id: u64) -> Result<Vec<u8>, String> {
         self.read(id.checked_mul(self.page_size).ok_or("EOF")?, self.page_size as usize)
     }
 }

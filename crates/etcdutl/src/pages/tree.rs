@@ -1,6 +1,6 @@
 //! Walks the B+trees and buckets of a raw bbolt file.
 
-use super::{Element, Kind, Page, Raw, word};
+use super::{Element, Kind, Page, RawDb, read_u64};
 use std::collections::BTreeSet;
 
 /// Maximum tree depth. A deeper tree is treated as corrupted.
@@ -26,8 +26,8 @@ impl Bucket {
     ///
     /// # Errors
     /// Fails if the value is too short.
-    pub fn of_value(value: &[u8]) -> Result<Bucket, String> {
-        let (Some(root), Some(sequence)) = (word(value, 0), word(value, 8)) else {
+    pub fn from_value(value: &[u8]) -> Result<Bucket, String> {
+        let (Some(root), Some(sequence)) = (read_u64(value, 0), read_u64(value, 8)) else {
             return Err(format!("bucket header has {} bytes, expected 16", value.len()));
         };
         let root = if root == 0 { Root::Inline(Page::new(value[16..].to_vec())?) } else { Root::Page(root) };
@@ -46,7 +46,7 @@ impl Bucket {
 /// Callback for a tree walk. Receives a page, or its read error, and the page IDs from the root down to that page.
 pub type Visit<'a> = &'a mut dyn FnMut(Result<&Page, String>, &[u64]) -> Result<(), String>;
 
-impl Raw {
+impl RawDb {
     /// Visits every page of a tree, parents first. Unreadable pages are passed to `visit` as errors.
     ///
     /// # Errors
@@ -58,26 +58,26 @@ impl Raw {
         }
     }
 
-    fn walk_below(&self, id: u64, way: &mut Vec<u64>, visit: Visit) -> Result<(), String> {
-        way.push(id);
-        let page = match way.len() > DEPTH_MAX {
+    fn walk_below(&self, id: u64, ancestors: &mut Vec<u64>, visit: Visit) -> Result<(), String> {
+        ancestors.push(id);
+        let page = match ancestors.len() > DEPTH_MAX {
             true => Err("the tree is too deep".to_owned()),
             false => self.page(id),
         };
         match page {
-            Err(why) => visit(Err(why), way)?,
+            Err(reason) => visit(Err(reason), ancestors)?,
             Ok(page) => {
-                visit(Ok(&page), way)?;
+                visit(Ok(&page), ancestors)?;
                 let count = if page.kind() == Kind::Branch { page.count() } else { 0 };
                 for index in 0..count {
                     match page.element(index) {
-                        Ok(element) => self.walk_below(element.child, way, visit)?,
-                        Err(why) => visit(Err(why), way)?,
+                        Ok(element) => self.walk_below(element.child, ancestors, visit)?,
+                        Err(reason) => visit(Err(reason), ancestors)?,
                     }
                 }
             }
         }
-        way.pop();
+        ancestors.pop();
         Ok(())
     }
 
@@ -85,11 +85,11 @@ impl Raw {
     ///
     /// # Errors
     /// Fails if a page cannot be read or `visit` fails.
-    pub fn each(&self, root: &Root, call: &mut dyn FnMut(Element) -> Result<(), String>) -> Result<(), String> {
-        self.walk(root, &mut |page, way| {
-            let page = page.map_err(|why| format!("page {}: {why}", way.last().copied().unwrap_or_default()))?;
+    pub fn for_each_element(&self, root: &Root, visit: &mut dyn FnMut(Element) -> Result<(), String>) -> Result<(), String> {
+        self.walk(root, &mut |page, ancestors| {
+            let page = page.map_err(|reason| format!("page {}: {reason}", ancestors.last().copied().unwrap_or_default()))?;
             match page.kind() {
-                Kind::Leaf => (0..page.count()).try_for_each(|index| call(page.element(index)?)),
+                Kind::Leaf => (0..page.count()).try_for_each(|index| visit(page.element(index)?)),
                 Kind::Branch => Ok(()),
                 other => Err(format!("page {}: unexpected page type {other} in a tree", page.id())),
             }
@@ -100,8 +100,8 @@ impl Raw {
     ///
     /// # Errors
     /// Fails if neither meta page is valid.
-    pub fn outermost(&self) -> Result<Bucket, String> {
-        let (_, meta) = self.newest().ok_or("invalid database")?;
+    pub fn root_bucket(&self) -> Result<Bucket, String> {
+        let (_, meta) = self.newest_meta().ok_or("invalid database")?;
         Ok(Bucket { root: Root::Page(meta.root), sequence: meta.sequence })
     }
 
@@ -110,11 +110,11 @@ impl Raw {
     /// # Errors
     /// Fails if the bucket does not exist or a page cannot be read.
     pub fn bucket(&self, names: &[Vec<u8>]) -> Result<Bucket, String> {
-        names.iter().try_fold(self.outermost()?, |outer, name| {
+        names.iter().try_fold(self.root_bucket()?, |outer, name| {
             let mut found = None;
-            self.each(&outer.root, &mut |element| {
+            self.for_each_element(&outer.root, &mut |element| {
                 if element.is_bucket && element.key == name.as_slice() {
-                    found = Some(Bucket::of_value(element.value)?);
+                    found = Some(Bucket::from_value(element.value)?);
                 }
                 Ok(())
             })?;
@@ -128,9 +128,9 @@ impl Raw {
     /// Fails if a page or a bucket header cannot be read.
     pub fn buckets_in(&self, root: &Root) -> Result<Vec<(Vec<u8>, Bucket)>, String> {
         let mut buckets = Vec::new();
-        self.each(root, &mut |element| {
+        self.for_each_element(root, &mut |element| {
             if element.is_bucket {
-                buckets.push((element.key.to_vec(), Bucket::of_value(element.value)?));
+                buckets.push((element.key.to_vec(), Bucket::from_value(element.value)?));
             }
             Ok(())
         })?;
@@ -141,18 +141,18 @@ impl Raw {
     ///
     /// # Errors
     /// Fails if a page cannot be read.
-    pub fn used(&self) -> Result<BTreeSet<u64>, String> {
+    pub fn reachable_pages(&self) -> Result<BTreeSet<u64>, String> {
         let mut used = BTreeSet::new();
-        let mut waiting = vec![self.outermost()?.root];
-        while let Some(root) = waiting.pop() {
-            self.walk(&root, &mut |page, way| {
-                let page = page.map_err(|why| format!("page {}: {why}", way.last().copied().unwrap_or_default()))?;
-                if way != [0] {
+        let mut pending = vec![self.root_bucket()?.root];
+        while let Some(root) = pending.pop() {
+            self.walk(&root, &mut |page, ancestors| {
+                let page = page.map_err(|reason| format!("page {}: {reason}", ancestors.last().copied().unwrap_or_default()))?;
+                if ancestors != [0] {
                     used.extend(page.id()..=page.id() + page.overflow());
                 }
                 Ok(())
             })?;
-            waiting.extend(self.buckets_in(&root)?.into_iter().map(|(_, bucket)| bucket.root));
+            pending.extend(self.buckets_in(&root)?.into_iter().map(|(_, bucket)| bucket.root));
         }
         Ok(used)
     }

@@ -8,13 +8,13 @@
 //!
 //! All entries of the chosen WAL are kept, even those past its commit index, because the commit index is only recorded with later writes.
 
-mod make;
+mod create;
 mod report;
 
-use crate::restore::{FLAGS as RESTORE, Plan};
-use crate::standing::Standing;
+use crate::restore::{FLAGS as RESTORE, RestorePlan};
+use crate::member_state::MemberState;
 use crate::{Format, file};
-use cobra::{Call, Exit, Flag, Kind, tell};
+use cobra::{Call, Exit, Flag, Kind, eprint_line};
 use std::path::Path;
 
 /// Flags of `recover`: those of `snapshot restore` that do not concern the snapshot file.
@@ -35,16 +35,16 @@ pub static FLAGS: &[Flag] = &[
 ];
 
 /// An input data directory, with its state or the reason why it is unusable.
-struct Found {
+struct Candidate {
     dir: String,
     /// The WAL directory, if it is outside the data directory.
     wal_dir: Option<String>,
-    standing: Result<Standing, String>,
+    state: Result<MemberState, String>,
 }
 
-impl Found {
+impl Candidate {
     /// Formats the directory as a command line argument: `DIR` or `DIR=WAL-DIR`.
-    fn typed(&self) -> String {
+    fn to_arg(&self) -> String {
         match &self.wal_dir {
             Some(wal_dir) => format!("{}={wal_dir}", self.dir),
             None => self.dir.clone(),
@@ -53,26 +53,26 @@ impl Found {
 }
 
 /// Splits a `DIR[=WAL-DIR]` argument. An existing path that contains `=` is not split.
-fn place(word: &str) -> (String, Option<String>) {
-    match word.split_once('=') {
-        Some((dir, wal_dir)) if !Path::new(word).exists() => (dir.to_owned(), Some(wal_dir.to_owned())),
-        _ => (word.to_owned(), None),
+fn parse_dir_arg(arg: &str) -> (String, Option<String>) {
+    match arg.split_once('=') {
+        Some((dir, wal_dir)) if !Path::new(arg).exists() => (dir.to_owned(), Some(wal_dir.to_owned())),
+        _ => (arg.to_owned(), None),
     }
 }
 
 /// The ranked input directories and the number of voters that they cover.
-struct Finding {
+struct Assessment {
     /// Input directories, with the most up-to-date first and unusable ones last.
-    found: Vec<Found>,
+    candidates: Vec<Candidate>,
     /// Number of voters, according to the most up-to-date directory.
     voters: usize,
     /// Number of voters that have a usable input directory with an intact WAL.
     present: usize,
 }
 
-impl Finding {
-    fn best(&self) -> Option<&Standing> {
-        self.found.first().and_then(|found| found.standing.as_ref().ok())
+impl Assessment {
+    fn best(&self) -> Option<&MemberState> {
+        self.candidates.first().and_then(|candidate| candidate.state.as_ref().ok())
     }
 
     fn is_quorum(&self) -> bool {
@@ -82,61 +82,61 @@ impl Finding {
 
 /// Runs `recover DIR…`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
-    let format = Format::from_flags(&call.given)?;
+    let format = Format::from_flags(&call.parsed)?;
     if call.args().is_empty() {
         return Err(Exit::arguments("recover requires the data directories of the surviving members as arguments"));
     }
-    let finding = look(call)?;
-    report::print(&finding, format)?;
-    let Some(best) = finding.best() else {
+    let assessment = assess(call)?;
+    report::print(&assessment, format)?;
+    let Some(best) = assessment.best() else {
         return Err(Exit::error("none of the directories can be used: restore a snapshot (etcdutl snapshot restore)"));
     };
     if let Some(data) = best.v2_data().ok().filter(|data| !data.is_empty()) {
-        tell(format!("Warning: {} holds {data}; v2 data is not copied to the new cluster", best.dir.display()));
+        eprint_line(format!("Warning: {} holds {data}; v2 data is not copied to the new cluster", best.dir.display()));
     }
-    if call.given.text("data-dir").is_empty() {
-        report::next(&finding);
+    if call.parsed.text("data-dir").is_empty() {
+        report::print_next_steps(&assessment);
         return Ok(());
     }
-    let plan = Plan::new(call, &best.dir.join("member/snap/db"))?;
-    plan.vacant()?;
-    make::make(best, &plan)?;
-    tell(format!("{} holds the first member of a new cluster", plan.data_dir.display()));
+    let plan = RestorePlan::new(call, &best.dir.join("member/snap/db"))?;
+    plan.ensure_target_empty()?;
+    create::create_member(best, &plan)?;
+    eprint_line(format!("{} holds the first member of a new cluster", plan.data_dir.display()));
     Ok(())
 }
 
 /// Reads and ranks all input directories.
-fn look(call: &Call) -> Result<Finding, Exit> {
-    let patience = file::lock_timeout(call);
-    let mut found: Vec<Found> = (0..call.args().len())
+fn assess(call: &Call) -> Result<Assessment, Exit> {
+    let lock_timeout = file::lock_timeout(call);
+    let mut candidates: Vec<Candidate> = (0..call.args().len())
         .map(|at| {
-            let (dir, wal_dir) = place(&call.arg(at));
-            let standing = Standing::of(Path::new(&dir), wal_dir.as_deref().map(Path::new), patience);
-            Found { dir, wal_dir, standing: standing.map_err(|exit| exit.error.unwrap_or_default()) }
+            let (dir, wal_dir) = parse_dir_arg(&call.arg(at));
+            let state = MemberState::load(Path::new(&dir), wal_dir.as_deref().map(Path::new), lock_timeout);
+            Candidate { dir, wal_dir, state: state.map_err(|exit| exit.error.unwrap_or_default()) }
         })
         .collect();
-    let order = |found: &Found| found.standing.as_ref().ok().map(|standing| (standing.last(), standing.applied));
-    found.sort_by_key(|found| std::cmp::Reverse(order(found)));
-    one_cluster(&found)?;
-    let usable: Vec<&Standing> = found.iter().filter_map(|found| found.standing.as_ref().ok()).collect();
+    let order = |candidate: &Candidate| candidate.state.as_ref().ok().map(|state| (state.last(), state.applied));
+    candidates.sort_by_key(|candidate| std::cmp::Reverse(order(candidate)));
+    ensure_same_cluster(&candidates)?;
+    let usable: Vec<&MemberState> = candidates.iter().filter_map(|candidate| candidate.state.as_ref().ok()).collect();
     let voters = usable.first().map(|best| best.voters()).unwrap_or_default();
-    let is_whole = |id: u64| usable.iter().any(|standing| standing.member == id && standing.damage.is_none());
-    let present = voters.iter().filter(|id| is_whole(**id)).count();
-    Ok(Finding { voters: voters.len(), present, found })
+    let is_intact = |id: u64| usable.iter().any(|state| state.member_id == id && state.damage.is_none());
+    let present = voters.iter().filter(|id| is_intact(**id)).count();
+    Ok(Assessment { voters: voters.len(), present, candidates })
 }
 
 /// Fails if the directories belong to different clusters, because their logs cannot be compared.
-fn one_cluster(found: &[Found]) -> Result<(), Exit> {
-    let mut usable = found.iter().filter_map(|found| found.standing.as_ref().ok());
+fn ensure_same_cluster(candidates: &[Candidate]) -> Result<(), Exit> {
+    let mut usable = candidates.iter().filter_map(|candidate| candidate.state.as_ref().ok());
     let Some(first) = usable.next() else { return Ok(()) };
-    match usable.find(|other| other.cluster != first.cluster) {
+    match usable.find(|other| other.cluster_id != first.cluster_id) {
         None => Ok(()),
         Some(other) => Err(Exit::error(format!(
             "{} belongs to cluster {:x} and {} to cluster {:x}: pass directories of one cluster",
             first.dir.display(),
-            first.cluster,
+            first.cluster_id,
             other.dir.display(),
-            other.cluster
+            other.cluster_id
         ))),
     }
 }

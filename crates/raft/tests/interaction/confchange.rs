@@ -1,23 +1,23 @@
 //! Runs etcd-io/raft's data-driven tests for configuration changes.
 
 use crate::describe::parse_changes;
-use crate::script::{Command, Driven};
+use crate::script::{Command, CommandHandler};
 use raft::confchange::Changer;
 use raft::tracker::Tracker;
 
 /// The configuration under test. The log index increases by one with each command.
-pub struct Changes {
+pub struct ConfChangeEnv {
     tracker: Tracker,
     index: u64,
 }
 
-impl Default for Changes {
-    fn default() -> Changes {
-        Changes { tracker: Tracker::new(10, 0), index: 0 }
+impl Default for ConfChangeEnv {
+    fn default() -> ConfChangeEnv {
+        ConfChangeEnv { tracker: Tracker::new(10, 0), index: 0 }
     }
 }
 
-impl Driven for Changes {
+impl CommandHandler for ConfChangeEnv {
     fn run(&mut self, c: &Command) -> String {
         let changes = parse_changes(c.input.iter().flat_map(|line| line.split_whitespace()));
         let changer = Changer::new(&self.tracker, self.index);

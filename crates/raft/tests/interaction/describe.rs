@@ -1,7 +1,7 @@
 //! Formats messages, entries and `Ready` values as they appear in etcd-io/raft's test data.
 
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, Snapshot};
-use raft::confchange::{ConfChangeV2, Single};
+use raft::confchange::{ConfChangeV2, ConfChangeSingle};
 use raft::{LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Ready};
 use std::fmt::Write as _;
 
@@ -67,7 +67,7 @@ pub fn entry(e: &Entry) -> String {
 }
 
 /// Formats conf changes in the short notation `v1 l2 r3` (voter, learner, remove).
-fn changes(changes: &[Single]) -> String {
+fn changes(changes: &[ConfChangeSingle]) -> String {
     let letter = |kind| match kind {
         ConfChangeKind::AddNode => 'v',
         ConfChangeKind::AddLearnerNode => 'l',
@@ -78,7 +78,7 @@ fn changes(changes: &[Single]) -> String {
 }
 
 /// Parses conf changes in the short notation `v1 l2 r3` (voter, learner, remove).
-pub fn parse_changes<'a>(words: impl Iterator<Item = &'a str>) -> Vec<Single> {
+pub fn parse_changes<'a>(words: impl Iterator<Item = &'a str>) -> Vec<ConfChangeSingle> {
     let kind = |letter: &str| match letter {
         "v" => ConfChangeKind::AddNode,
         "l" => ConfChangeKind::AddLearnerNode,
@@ -86,7 +86,7 @@ pub fn parse_changes<'a>(words: impl Iterator<Item = &'a str>) -> Vec<Single> {
         "u" => ConfChangeKind::UpdateNode,
         other => panic!("unknown change {other}"),
     };
-    let parse = |word: &str| Single { kind: kind(&word[..1]), node_id: word[1..].parse().expect("a node's id") };
+    let parse = |word: &str| ConfChangeSingle { kind: kind(&word[..1]), node_id: word[1..].parse().expect("a node's id") };
     words.map(parse).collect()
 }
 
@@ -128,17 +128,17 @@ pub fn ready(ready: &Ready) -> String {
     if !ready.hard_state.is_empty() {
         lines.push(format!("HardState {}", hard_state(&ready.hard_state)));
     }
-    part(&mut lines, "Entries:", ready.entries.iter().map(entry));
+    push_section(&mut lines, "Entries:", ready.entries.iter().map(entry));
     lines.extend(ready.snapshot.iter().map(|s| format!("Snapshot {}", snapshot(s))));
-    part(&mut lines, "CommittedEntries:", ready.committed_entries.iter().map(entry));
-    part(&mut lines, "Messages:", ready.messages.iter().map(message));
+    push_section(&mut lines, "CommittedEntries:", ready.committed_entries.iter().map(entry));
+    push_section(&mut lines, "Messages:", ready.messages.iter().map(message));
     match lines.is_empty() {
         true => "<empty Ready>".into(),
         false => format!("Ready MustSync={}:\n{}", ready.must_sync, lines.join("\n")),
     }
 }
 
-fn part(lines: &mut Vec<String>, title: &str, parts: impl ExactSizeIterator<Item = String>) {
+fn push_section(lines: &mut Vec<String>, title: &str, parts: impl ExactSizeIterator<Item = String>) {
     if parts.len() > 0 {
         lines.push(title.to_owned());
         lines.extend(parts);

@@ -1,7 +1,7 @@
 //! The interaction test environment: a cluster in which messages are delivered and storage threads run only on a script's command.
 
 use crate::describe;
-use crate::script::{Command, Driven};
+use crate::script::{Command, CommandHandler};
 use api::raft::{ConfChange, ConfState, Entry, EntryKind, HardState, Message, MessageType, Snapshot};
 use raft::confchange::{ConfChangeV2, Transition};
 use raft::{Config, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, LogLevel, MemoryStorage, RawNode, ReadOnlyOption, Ready};
@@ -39,9 +39,9 @@ enum Verbosity {
     Everything,
 }
 
-type Failure = Result<(), String>;
+type CommandResult = Result<(), String>;
 
-impl Driven for Env {
+impl CommandHandler for Env {
     fn run(&mut self, command: &Command) -> String {
         self.output.clear();
         if let Err(error) = self.command(command) {
@@ -55,12 +55,12 @@ impl Driven for Env {
 }
 
 impl Env {
-    fn command(&mut self, c: &Command) -> Failure {
+    fn command(&mut self, c: &Command) -> CommandResult {
         let ids = if matches!(c.name.as_str(), "propose" | "log-level") { vec![] } else { c.ids() };
         match c.name.as_str() {
             "log-level" => self.verbosity = verbosity(c.positional().next().expect("a level")),
             "add-nodes" => return self.add_nodes(c),
-            "campaign" => self.with(ids[0], RawNode::campaign),
+            "campaign" => self.with_node(ids[0], RawNode::campaign),
             "compact" => self.compact(ids[0], ids[1]),
             "deliver-msgs" => self.deliver_command(c),
             "process-ready" => self.each(&ids, "handling Ready", Env::process_ready),
@@ -72,18 +72,18 @@ impl Env {
             "tick-heartbeat" => self.tick(ids[0], HEARTBEAT_TICK),
             "transfer-leadership" => {
                 let to = c.number("to").expect("missing argument: to");
-                self.with(c.number("from").expect("missing argument: from"), |raw| raw.transfer_leader(to));
+                self.with_node(c.number("from").expect("missing argument: from"), |raw| raw.transfer_leader(to));
             }
-            "forget-leader" => self.with(ids[0], RawNode::forget_leader),
+            "forget-leader" => self.with_node(ids[0], RawNode::forget_leader),
             "send-snapshot" => self.send_snapshot(ids[0], ids[1]),
             "propose" => return self.propose(c),
             "propose-conf-change" => return self.propose_conf_change(c),
             "raft-log" => self.raft_log(ids[0]),
             "raft-state" => self.raft_state(),
-            "report-unreachable" => self.with(ids[0], |raw| raw.report_unreachable(ids[1])),
+            "report-unreachable" => self.with_node(ids[0], |raw| raw.report_unreachable(ids[1])),
             "set-randomized-election-timeout" => {
                 let ticks = c.number("timeout").expect("ticks") as usize;
-                self.with(ids[0], |raw| raw.set_election_timeout(ticks));
+                self.with_node(ids[0], |raw| raw.set_election_timeout(ticks));
             }
             other => panic!("unknown command {other}"),
         }
@@ -95,12 +95,12 @@ impl Env {
     }
 
     /// Runs `action` on a node and prints the log messages that it emitted.
-    fn with<R>(&mut self, id: u64, what: impl FnOnce(&mut RawNode) -> R) -> R {
-        let result = what(&mut self.node(id).raw);
+    fn with_node<R>(&mut self, id: u64, action: impl FnOnce(&mut RawNode) -> R) -> R {
+        let result = action(&mut self.node(id).raw);
         for line in self.node(id).raw.take_logs() {
             let shown = match self.verbosity {
                 Verbosity::Nothing => false,
-                Verbosity::From(least) => line.level >= least,
+                Verbosity::From(min_level) => line.level >= min_level,
                 Verbosity::Everything => true,
             };
             if shown {
@@ -118,23 +118,23 @@ impl Env {
         }
     }
 
-    fn indented(&mut self, what: impl FnOnce(&mut Env)) {
+    fn indented(&mut self, action: impl FnOnce(&mut Env)) {
         self.indent += 2;
-        what(self);
+        action(self);
         self.indent -= 2;
     }
 
-    fn each(&mut self, ids: &[u64], title: &str, what: fn(&mut Env, u64)) {
+    fn each(&mut self, ids: &[u64], title: &str, action: fn(&mut Env, u64)) {
         if let [id] = ids {
-            return what(self, *id);
+            return action(self, *id);
         }
         for id in ids {
             self.print(&format!("> {id} {title}"));
-            self.indented(|env| what(env, *id));
+            self.indented(|env| action(env, *id));
         }
     }
 
-    fn add_nodes(&mut self, c: &Command) -> Failure {
+    fn add_nodes(&mut self, c: &Command) -> CommandResult {
         let index = c.number("index").unwrap_or(0);
         let count = c.ids()[0];
         let conf_state =
@@ -155,7 +155,7 @@ impl Env {
                 apply_work: VecDeque::new(),
             };
             self.nodes.push(node);
-            self.with(self.nodes.len() as u64, |_| ());
+            self.with_node(self.nodes.len() as u64, |_| ());
         }
         Ok(())
     }
@@ -184,8 +184,8 @@ impl Env {
     }
 
     fn compact(&mut self, id: u64, index: u64) {
-        self.node(id).disk.compact_behind(index, 0, usize::MAX);
-        self.node(id).raw.storage_mut().compact_behind(index, 0, usize::MAX);
+        self.node(id).disk.compact(index, 0, usize::MAX);
+        self.node(id).raw.storage_mut().compact(index, 0, usize::MAX);
         self.raft_log(id);
     }
 
@@ -217,23 +217,23 @@ impl Env {
 
     fn tick(&mut self, id: u64, ticks: usize) {
         for _ in 0..ticks {
-            self.with(id, RawNode::tick);
+            self.with_node(id, RawNode::tick);
         }
     }
 
-    fn propose(&mut self, c: &Command) -> Failure {
+    fn propose(&mut self, c: &Command) -> CommandResult {
         let words: Vec<&str> = c.positional().collect();
         let data = words[1].to_owned();
         let id = words[0].parse().expect("a node's id");
-        self.with(id, |raw| raw.propose(data.into())).map_err(|e| e.to_string())
+        self.with_node(id, |raw| raw.propose(data.into())).map_err(|e| e.to_string())
     }
 
-    fn propose_conf_change(&mut self, c: &Command) -> Failure {
+    fn propose_conf_change(&mut self, c: &Command) -> CommandResult {
         let changes = describe::parse_changes(c.input.iter().flat_map(|line| line.split_whitespace()));
         let id = c.ids()[0];
         let proposed = if c.is_true("v1") {
             let change = ConfChange { kind: changes[0].kind, node_id: changes[0].node_id, ..ConfChange::default() };
-            self.with(id, |raw| raw.propose_conf_change(&change))
+            self.with_node(id, |raw| raw.propose_conf_change(&change))
         } else {
             let transition = match c.value("transition") {
                 Some("implicit") => Transition::JointImplicit,
@@ -241,7 +241,7 @@ impl Env {
                 _ => Transition::Auto,
             };
             let change = ConfChangeV2 { transition, changes, ..ConfChangeV2::default() };
-            self.with(id, |raw| raw.propose_conf_change_v2(&change))
+            self.with_node(id, |raw| raw.propose_conf_change_v2(&change))
         };
         proposed.map_err(|e| e.to_string())
     }
@@ -288,7 +288,7 @@ impl Env {
         let count = chosen.len();
         for m in chosen {
             self.print(&format!("{}{}", if dropping { "dropped: " } else { "" }, describe::message(&m)));
-            if !dropping && let Err(e) = self.with(to, |raw| raw.step(m)) {
+            if !dropping && let Err(e) = self.with_node(to, |raw| raw.step(m)) {
                 self.print(&e.to_string());
             }
         }
@@ -296,8 +296,8 @@ impl Env {
     }
 
     fn process_ready(&mut self, id: u64) {
-        let mut ready = self.with(id, RawNode::ready);
-        complete_applies(&mut ready);
+        let mut ready = self.with_node(id, RawNode::ready);
+        expand_apply_responses(&mut ready);
         self.print(&describe::ready(&ready));
         if self.node(id).asynchronous {
             self.enqueue(id, ready.messages);
@@ -306,7 +306,7 @@ impl Env {
         write(&mut self.node(id).disk, ready.snapshot, &ready.entries);
         self.apply(id, &ready.committed_entries);
         self.messages.extend(ready.messages);
-        self.with(id, RawNode::advance);
+        self.with_node(id, RawNode::advance);
     }
 
     fn enqueue(&mut self, id: u64, messages: Vec<Message>) {
@@ -325,11 +325,11 @@ impl Env {
                 EntryKind::Normal => None,
                 EntryKind::ConfChange => {
                     let change = ConfChange::decode(entry.data.clone()).expect("a conf change");
-                    Some(self.with(id, |raw| raw.apply_conf_change(&change)).expect("a legal change"))
+                    Some(self.with_node(id, |raw| raw.apply_conf_change(&change)).expect("a legal change"))
                 }
                 EntryKind::ConfChangeV2 => {
                     let change = ConfChangeV2::decode(entry.data.clone()).expect("a conf change");
-                    Some(self.with(id, |raw| raw.apply_conf_change_v2(&change)).expect("a legal change"))
+                    Some(self.with_node(id, |raw| raw.apply_conf_change_v2(&change)).expect("a legal change"))
                 }
             };
             let storage = self.node(id).raw.storage_mut();
@@ -399,8 +399,8 @@ impl Env {
             }
         };
         phase(self, "handling Ready", |env, id| env.at(id).raw.has_ready(), Env::process_ready);
-        let mail = |env: &Env, id: u64| env.messages.iter().any(|m| m.to == id);
-        phase(self, "receiving messages", mail, |env, id| {
+        let has_messages = |env: &Env, id: u64| env.messages.iter().any(|m| m.to == id);
+        phase(self, "receiving messages", has_messages, |env, id| {
             env.deliver(id, None, false);
         });
         phase(
@@ -448,7 +448,7 @@ fn write(disk: &mut MemoryStorage, snapshot: Option<Snapshot>, entries: &[Entry]
 }
 
 /// Copies all applied entries into each `MsgStorageApplyResp`, as the test data expects. This crate includes only the last entry.
-fn complete_applies(ready: &mut Ready) {
+fn expand_apply_responses(ready: &mut Ready) {
     for m in ready.messages.iter_mut().filter(|m| m.to == LOCAL_APPLY_THREAD) {
         m.responses.iter_mut().for_each(|r| r.entries = m.entries.clone());
     }

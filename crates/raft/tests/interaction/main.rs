@@ -6,20 +6,20 @@ mod env;
 mod quorum;
 mod script;
 
-use script::Folder;
+use script::ScriptDir;
 
 /// Messages, `Ready` contents, log output and states must match etcd-io/raft's test data exactly.
 #[test]
-fn interaction_transcripts_replay_line_by_line() {
-    Folder { path: "tests/testdata", left_out: &[] }.run(env::Env::default);
+fn interactions_match_upstream_test_data() {
+    ScriptDir { path: "tests/testdata", expected_failures: &[] }.run(env::Env::default);
 }
 
 #[test]
-fn quorum_scripts_replay() {
-    Folder { path: "tests/quorum/testdata", left_out: &[] }.run(|| quorum::Quorums);
+fn quorums_match_upstream_test_data() {
+    ScriptDir { path: "tests/quorum/testdata", expected_failures: &[] }.run(|| quorum::QuorumEnv);
 }
 
 #[test]
-fn configuration_change_scripts_replay() {
-    Folder { path: "tests/confchange/testdata", left_out: &[] }.run(confchange::Changes::default);
+fn conf_changes_match_upstream_test_data() {
+    ScriptDir { path: "tests/confchange/testdata", expected_failures: &[] }.run(confchange::ConfChangeEnv::default);
 }

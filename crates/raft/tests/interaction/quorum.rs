@@ -1,14 +1,14 @@
 //! Runs etcd-io/raft's data-driven tests for quorums.
 
-use crate::script::{Command, Driven};
+use crate::script::{Command, CommandHandler};
 use raft::quorum::{JointConfig, MajorityConfig, VoteResult};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 /// Runs quorum test commands, which share no state.
-pub struct Quorums;
+pub struct QuorumEnv;
 
-impl Driven for Quorums {
+impl CommandHandler for QuorumEnv {
     fn run(&mut self, c: &Command) -> String {
         let incoming: MajorityConfig = c.numbers("cfg").into_iter().collect();
         let joint = c.has("cfgj");

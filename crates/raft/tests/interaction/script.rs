@@ -61,31 +61,31 @@ impl Command {
 }
 
 /// Executes script commands and returns their output.
-pub trait Driven {
+pub trait CommandHandler {
     fn run(&mut self, command: &Command) -> String;
 }
 
 /// A directory of test scripts. `expected_failures` lists the scripts that must fail, each with a reason.
-pub struct Folder {
+pub struct ScriptDir {
     pub path: &'static str,
-    pub left_out: &'static [(&'static str, &'static str)],
+    pub expected_failures: &'static [(&'static str, &'static str)],
 }
 
-impl Folder {
+impl ScriptDir {
     /// Runs every script with a new `CommandHandler`.
     ///
     /// # Panics
     /// Panics with a list of all failures, if there are any.
-    pub fn run<D: Driven>(&self, fresh: impl Fn() -> D) {
+    pub fn run<D: CommandHandler>(&self, new_handler: impl Fn() -> D) {
         let mut failures = Vec::new();
         let paths = self.scripts();
         assert!(!paths.is_empty(), "no scripts in {}", self.path);
-        for (name, _) in self.left_out {
+        for (name, _) in self.expected_failures {
             assert!(paths.iter().any(|p| p.ends_with(name)), "{name} is listed as an expected failure, but does not exist");
         }
         for path in paths {
-            let failure = run_script(&path, fresh());
-            let reason = self.left_out.iter().find(|(name, _)| path.ends_with(name));
+            let failure = run_script(&path, new_handler());
+            let reason = self.expected_failures.iter().find(|(name, _)| path.ends_with(name));
             match (failure, reason) {
                 (Some(failure), None) => failures.push(failure),
                 (None, Some((name, _))) => failures.push(format!("{name} is listed as an expected failure, but passes")),
@@ -96,8 +96,8 @@ impl Folder {
     }
 
     fn scripts(&self) -> Vec<PathBuf> {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(self.path);
-        let files = std::fs::read_dir(folder).expect("the test data directory exists");
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(self.path);
+        let files = std::fs::read_dir(dir).expect("the test data directory exists");
         let mut paths: Vec<PathBuf> = files.map(|f| f.expect("a file").path()).collect();
         paths.sort();
         paths
@@ -105,10 +105,10 @@ impl Folder {
 }
 
 /// Runs a script and describes the first command whose output differs from the expected output, if any.
-fn run_script(path: &Path, mut driven: impl Driven) -> Option<String> {
+fn run_script(path: &Path, mut handler: impl CommandHandler) -> Option<String> {
     let text = std::fs::read_to_string(path).expect("a script is text");
     for command in parse(&text) {
-        let found = driven.run(&command);
+        let found = handler.run(&command);
         if found.trim_end() != command.expected.trim_end() {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let at = command.expected.lines().zip(found.lines()).take_while(|(a, b)| a == b).count();

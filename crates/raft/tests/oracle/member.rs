@@ -23,7 +23,7 @@ pub struct Settings {
 
 impl Settings {
     /// Derives settings from `seed`. Even seeds enable PreVote and CheckQuorum as etcd does; odd seeds cover all combinations.
-    pub fn of(seed: u64) -> Settings {
+    pub fn from_seed(seed: u64) -> Settings {
         Settings {
             pre_vote: seed.is_multiple_of(2) || seed % 4 == 1,
             check_quorum: seed.is_multiple_of(2) || seed % 8 < 4,
@@ -42,7 +42,7 @@ pub enum Kind {
 
 /// The outputs of processing a node's pending work, in order.
 #[derive(Debug, Default)]
-pub struct Done {
+pub struct Output {
     pub messages: Vec<Message>,
     pub written: Vec<Entry>,
     pub applied: Vec<Applied>,
@@ -68,7 +68,7 @@ pub struct View {
 
 impl View {
     /// Returns whether node `id` is leader but no longer a voter. In that state raft-rs panics, or serves stale reads if one voter remains.
-    pub fn is_over(&self, id: u64) -> bool {
+    pub fn is_removed_leader(&self, id: u64) -> bool {
         self.role == Role::Leader && !self.conf.voters.contains(&id)
     }
 }
@@ -88,12 +88,12 @@ pub trait Member {
     /// Overrides the election timeout until it is next randomized.
     fn set_timeout(&mut self, ticks: usize);
     /// Persists and applies all pending work, and returns the outputs.
-    fn work(&mut self) -> Done;
+    fn process_ready(&mut self) -> Output;
     /// Replaces all applied entries with a raft snapshot.
     fn compact(&mut self);
     fn view(&self) -> View;
     /// Returns each member's ID and match index, as tracked by a leader.
-    fn matches(&self) -> Vec<(u64, u64)>;
+    fn match_indexes(&self) -> Vec<(u64, u64)>;
     fn disk(&self) -> Disk;
 }
 

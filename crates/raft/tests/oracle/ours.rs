@@ -1,7 +1,7 @@
 //! Test adapter for an oxetcd raft node. Storage writes are synchronous, or asynchronous with immediate completion.
 
 use crate::disk::Disk;
-use crate::member::{Applied, Done, ELECTION_TICK, HEARTBEAT_TICK, Member, Settings, View};
+use crate::member::{Applied, Output, ELECTION_TICK, HEARTBEAT_TICK, Member, Settings, View};
 use api::raft::{ConfChange, ConfState, Entry, EntryKind, HardState, Message, Snapshot};
 use bytes::Bytes;
 use raft::{Config, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, MemoryStorage, RawNode};
@@ -11,7 +11,7 @@ pub struct Ours {
     disk: Disk,
     applied: u64,
     conf: ConfState,
-    done: Done,
+    output: Output,
 }
 
 impl Ours {
@@ -34,7 +34,7 @@ impl Ours {
         storage.append(&disk.entries);
         let raw = RawNode::new(config, storage).expect("the stored state is valid");
         let (applied, conf) = (disk.base(), disk.snapshot.metadata.conf_state.clone());
-        Ours { raw, disk, applied, conf, done: Done::default() }
+        Ours { raw, disk, applied, conf, output: Output::default() }
     }
 
     fn persist(&mut self, entries: &[Entry], state: HardState, snapshot: Option<&Snapshot>) {
@@ -42,10 +42,10 @@ impl Ours {
             self.disk.install(snapshot);
             self.applied = snapshot.metadata.index;
             self.conf = snapshot.metadata.conf_state.clone();
-            self.done.applied.push(Applied::Snapshot(snapshot.metadata.index, snapshot.metadata.term));
+            self.output.applied.push(Applied::Snapshot(snapshot.metadata.index, snapshot.metadata.term));
         }
         self.disk.write(entries);
-        self.done.written.extend_from_slice(entries);
+        self.output.written.extend_from_slice(entries);
         if !state.is_empty() {
             self.disk.hard_state = state;
         }
@@ -54,7 +54,7 @@ impl Ours {
     fn apply(&mut self, entries: &[Entry]) {
         for entry in entries {
             self.applied = entry.index;
-            self.done.applied.push(Applied::Entry(entry.clone()));
+            self.output.applied.push(Applied::Entry(entry.clone()));
             if entry.kind == EntryKind::ConfChange {
                 let change = ConfChange::decode(entry.data.clone()).expect("the test proposed a valid conf change");
                 if let Ok(conf) = self.raw.apply_conf_change(&change) {
@@ -69,20 +69,20 @@ impl Ours {
             if message.to == self.raw.id() {
                 let _stale = self.raw.step(message);
             } else {
-                self.done.messages.push(message);
+                self.output.messages.push(message);
             }
         }
     }
 
-    fn work_once(&mut self) {
+    fn process_one_ready(&mut self) {
         let ready = self.raw.ready();
-        self.done.reads.extend(ready.read_states);
+        self.output.reads.extend(ready.read_states);
         self.persist(&ready.entries, ready.hard_state, ready.snapshot.as_ref());
         let mut threads = Vec::new();
         for message in ready.messages {
             match message.to {
                 LOCAL_APPEND_THREAD | LOCAL_APPLY_THREAD => threads.push(message),
-                _ => self.done.messages.push(message),
+                _ => self.output.messages.push(message),
             }
         }
         self.apply(&ready.committed_entries);
@@ -140,18 +140,18 @@ impl Member for Ours {
         self.raw.set_election_timeout(ticks);
     }
 
-    fn work(&mut self) -> Done {
+    fn process_ready(&mut self) -> Output {
         while self.raw.has_ready() {
-            self.work_once();
+            self.process_one_ready();
         }
-        std::mem::take(&mut self.done)
+        std::mem::take(&mut self.output)
     }
 
     fn compact(&mut self) {
         if self.applied > self.disk.base() {
             self.disk.compact(self.applied, self.conf.clone());
             self.raw.storage_mut().set_snapshot(self.disk.snapshot.clone());
-            self.raw.storage_mut().compact_behind(self.applied, 0, usize::MAX);
+            self.raw.storage_mut().compact(self.applied, 0, usize::MAX);
         }
     }
 
@@ -162,7 +162,7 @@ impl Member for Ours {
         View { role: status.role, leader: status.leader, transferee: status.transferee, conf, disk }
     }
 
-    fn matches(&self) -> Vec<(u64, u64)> {
+    fn match_indexes(&self) -> Vec<(u64, u64)> {
         self.raw.progress().map(|(id, p)| (id, p.match_index)).collect()
     }
 

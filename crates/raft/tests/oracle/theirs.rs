@@ -1,7 +1,7 @@
 //! Test adapter for a raft-rs node.
 
 use crate::disk::Disk;
-use crate::member::{Applied, Done, ELECTION_TICK, HEARTBEAT_TICK, Member, Settings, View};
+use crate::member::{Applied, Output, ELECTION_TICK, HEARTBEAT_TICK, Member, Settings, View};
 use crate::translate::*;
 use api::raft::{ConfChange, ConfState, EntryKind, Message, MessageType};
 use bytes::Bytes;
@@ -15,9 +15,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 /// Gives raft-rs read access to the `Disk`, which the test adapter writes.
-struct Shelf(Rc<RefCell<Disk>>);
+struct DiskStorage(Rc<RefCell<Disk>>);
 
-impl Storage for Shelf {
+impl Storage for DiskStorage {
     fn initial_state(&self) -> raft_oracle::Result<RaftState> {
         let disk = self.0.borrow();
         let snapshot = snapshot_to_theirs(&disk.snapshot);
@@ -64,11 +64,11 @@ impl Storage for Shelf {
 }
 
 pub struct Theirs {
-    raw: RawNode<Shelf>,
+    raw: RawNode<DiskStorage>,
     disk: Rc<RefCell<Disk>>,
     applied: u64,
     conf: ConfState,
-    done: Done,
+    output: Output,
 }
 
 impl Theirs {
@@ -87,48 +87,48 @@ impl Theirs {
         let (applied, conf) = (disk.base(), disk.snapshot.metadata.conf_state.clone());
         let disk = Rc::new(RefCell::new(disk));
         let logger = Logger::root(Discard, o!());
-        let raw = RawNode::new(&config, Shelf(disk.clone()), &logger).expect("the stored state is valid");
-        Theirs { raw, disk, applied, conf, done: Done::default() }
+        let raw = RawNode::new(&config, DiskStorage(disk.clone()), &logger).expect("the stored state is valid");
+        Theirs { raw, disk, applied, conf, output: Output::default() }
     }
 
     fn send(&mut self, messages: Vec<eraftpb::Message>) {
-        self.done.messages.extend(messages.into_iter().map(of_theirs));
+        self.output.messages.extend(messages.into_iter().map(from_theirs));
     }
 
     fn persist(&mut self, ready: &raft_oracle::Ready) {
         let mut disk = self.disk.borrow_mut();
         if ready.snapshot().get_metadata().index != 0 {
-            let snapshot = snapshot_of_theirs(ready.snapshot());
+            let snapshot = snapshot_from_theirs(ready.snapshot());
             disk.install(&snapshot);
             self.applied = snapshot.metadata.index;
-            self.done.applied.push(Applied::Snapshot(snapshot.metadata.index, snapshot.metadata.term));
+            self.output.applied.push(Applied::Snapshot(snapshot.metadata.index, snapshot.metadata.term));
             self.conf = snapshot.metadata.conf_state;
         }
-        let entries: Vec<_> = ready.entries().iter().map(entry_of_theirs).collect();
+        let entries: Vec<_> = ready.entries().iter().map(entry_from_theirs).collect();
         disk.write(&entries);
-        self.done.written.extend(entries);
+        self.output.written.extend(entries);
         if let Some(state) = ready.hs() {
-            disk.hard_state = state_of_theirs(state);
+            disk.hard_state = state_from_theirs(state);
         }
     }
 
     fn apply(&mut self, entries: Vec<eraftpb::Entry>) {
-        for entry in entries.iter().map(entry_of_theirs) {
+        for entry in entries.iter().map(entry_from_theirs) {
             self.applied = entry.index;
             if entry.kind == EntryKind::ConfChange {
-                let change = change_to_theirs(&change_of(&entry));
+                let change = change_to_theirs(&decode_change(&entry));
                 if let Ok(conf) = self.raw.apply_conf_change(&change) {
-                    self.conf = conf_of_theirs(&conf);
+                    self.conf = conf_from_theirs(&conf);
                 }
             }
-            self.done.applied.push(Applied::Entry(entry));
+            self.output.applied.push(Applied::Entry(entry));
         }
     }
 
-    fn work_once(&mut self) {
+    fn process_one_ready(&mut self) {
         let mut ready = self.raw.ready();
         let reads = ready.take_read_states().into_iter();
-        self.done.reads.extend(reads.map(|r| ReadState { index: r.index, request_ctx: r.request_ctx.into() }));
+        self.output.reads.extend(reads.map(|r| ReadState { index: r.index, request_ctx: r.request_ctx.into() }));
         self.send(ready.take_messages());
         self.persist(&ready);
         self.send(ready.take_persisted_messages());
@@ -184,7 +184,7 @@ impl Member for Theirs {
             // Handle the response here, because raft-rs would also use the read index as a commit index, unlike etcd-io/raft.
             if raft.state == StateRole::Follower {
                 let request_ctx = message.entries.into_iter().next().map(|e| e.data).unwrap_or_default();
-                self.done.reads.push(ReadState { index: message.index, request_ctx });
+                self.output.reads.push(ReadState { index: message.index, request_ctx });
             }
             return;
         }
@@ -195,11 +195,11 @@ impl Member for Theirs {
         self.raw.raft.set_randomized_election_timeout(ticks);
     }
 
-    fn work(&mut self) -> Done {
+    fn process_ready(&mut self) -> Output {
         while self.raw.has_ready() {
-            self.work_once();
+            self.process_one_ready();
         }
-        std::mem::take(&mut self.done)
+        std::mem::take(&mut self.output)
     }
 
     fn compact(&mut self) {
@@ -211,7 +211,7 @@ impl Member for Theirs {
 
     fn view(&self) -> View {
         let raft = &self.raw.raft;
-        let disk = Disk { hard_state: state_of_theirs(&raft.hard_state()), ..self.disk() };
+        let disk = Disk { hard_state: state_from_theirs(&raft.hard_state()), ..self.disk() };
         View {
             role: match raft.state {
                 StateRole::Follower => Role::Follower,
@@ -221,12 +221,12 @@ impl Member for Theirs {
             },
             leader: raft.leader_id,
             transferee: raft.lead_transferee.unwrap_or(0),
-            conf: conf_of_theirs(&raft.prs().conf().to_conf_state()),
+            conf: conf_from_theirs(&raft.prs().conf().to_conf_state()),
             disk,
         }
     }
 
-    fn matches(&self) -> Vec<(u64, u64)> {
+    fn match_indexes(&self) -> Vec<(u64, u64)> {
         let mut matches: Vec<_> = self.raw.raft.prs().iter().map(|(id, p)| (*id, p.matched)).collect();
         matches.sort_unstable();
         matches

@@ -33,19 +33,19 @@ pub fn change_to_theirs(change: &ConfChange) -> eraftpb::ConfChange {
     theirs
 }
 
-pub fn change_of(entry: &Entry) -> ConfChange {
+pub fn decode_change(entry: &Entry) -> ConfChange {
     ConfChange::decode(entry.data.clone()).expect("the test proposed a valid conf change")
 }
 
 pub fn entry_to_theirs(entry: &Entry) -> eraftpb::Entry {
     let mut theirs = eraftpb::Entry::read(&entry.encode());
     if entry.kind == EntryKind::ConfChange {
-        theirs.data = change_to_theirs(&change_of(entry)).bytes();
+        theirs.data = change_to_theirs(&decode_change(entry)).bytes();
     }
     theirs
 }
 
-pub fn entry_of_theirs(theirs: &eraftpb::Entry) -> Entry {
+pub fn entry_from_theirs(theirs: &eraftpb::Entry) -> Entry {
     let mut entry = Entry::decode(theirs.bytes()).expect("oxetcd can decode raft-rs's encoding");
     if entry.kind == EntryKind::ConfChange {
         let change = eraftpb::ConfChange::read(&entry.data);
@@ -67,8 +67,8 @@ pub fn to_theirs(message: &Message) -> eraftpb::Message {
     theirs
 }
 
-pub fn of_theirs(mut theirs: eraftpb::Message) -> Message {
-    let entries = theirs.take_entries().iter().map(entry_of_theirs).collect();
+pub fn from_theirs(mut theirs: eraftpb::Message) -> Message {
+    let entries = theirs.take_entries().iter().map(entry_from_theirs).collect();
     let mut message = Message { entries, ..Message::decode(theirs.bytes()).expect("oxetcd can decode raft-rs's encoding") };
     if !matches!(message.kind, MessageType::MsgApp | MessageType::MsgHeartbeat) {
         message.commit = 0;
@@ -80,7 +80,7 @@ pub fn state_to_theirs(state: HardState) -> eraftpb::HardState {
     eraftpb::HardState::read(&state.encode())
 }
 
-pub fn state_of_theirs(theirs: &eraftpb::HardState) -> HardState {
+pub fn state_from_theirs(theirs: &eraftpb::HardState) -> HardState {
     HardState { term: theirs.term, vote: theirs.vote, commit: theirs.commit }
 }
 
@@ -88,12 +88,12 @@ pub fn snapshot_to_theirs(snapshot: &Snapshot) -> eraftpb::Snapshot {
     eraftpb::Snapshot::read(&snapshot.encode())
 }
 
-pub fn snapshot_of_theirs(theirs: &eraftpb::Snapshot) -> Snapshot {
+pub fn snapshot_from_theirs(theirs: &eraftpb::Snapshot) -> Snapshot {
     Snapshot::decode(theirs.bytes()).expect("oxetcd can decode raft-rs's encoding")
 }
 
 /// Converts a raft-rs `ConfState`, sorting the IDs as oxetcd does.
-pub fn conf_of_theirs(theirs: &eraftpb::ConfState) -> ConfState {
+pub fn conf_from_theirs(theirs: &eraftpb::ConfState) -> ConfState {
     let sorted = |ids: &[u64]| {
         let mut ids = ids.to_vec();
         ids.sort_unstable();

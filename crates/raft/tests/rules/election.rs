@@ -1,6 +1,6 @@
 //! Tests for campaigning, voting, stepping down and leadership transfer.
 
-use crate::lab::*;
+use crate::harness::*;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
 use raft::Role;
 
@@ -14,88 +14,88 @@ fn request(kind: MessageType, peer: u64, term: u64) -> Message {
 }
 
 #[test]
-fn a_higher_term_vote_is_ignored_within_the_leaders_lease_unless_the_leader_transfers() {
+fn vote_request_within_leader_lease_is_ignored_unless_transfer() {
     for kind in [MessageType::MsgVote, MessageType::MsgPreVote] {
-        let mut raw = voters(&[1, 2, 3]).guarded().terms(&[1]).build();
+        let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
         step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
         assert_eq!(step(&mut raw, request(kind, 3, 5)), [], "{kind:?}");
         assert_eq!((term(&raw), raw.leader()), (1, 2));
     }
-    let mut raw = voters(&[1, 2, 3]).guarded().terms(&[1]).build();
+    let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
     step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
     let transfer = Message { context: "CampaignTransfer".into(), ..request(MessageType::MsgVote, 3, 2) };
-    let answers = step(&mut raw, transfer);
-    assert!(answers.len() == 1 && !answers[0].reject && answers[0].term == 2);
+    let responses = step(&mut raw, transfer);
+    assert!(responses.len() == 1 && !responses[0].reject && responses[0].term == 2);
 }
 
 #[test]
-fn a_vote_is_heard_again_after_an_election_timeout_of_silence() {
-    let mut raw = voters(&[1, 2, 3]).guarded().terms(&[1]).build();
+fn vote_is_granted_after_leader_lease_expires() {
+    let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
     step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
     raw.set_election_timeout(2 * ELECTION_TICK);
     ticks(&mut raw, ELECTION_TICK);
-    let answers = step(&mut raw, request(MessageType::MsgVote, 3, 2));
-    assert!(!answers[0].reject);
+    let responses = step(&mut raw, request(MessageType::MsgVote, 3, 2));
+    assert!(!responses[0].reject);
 }
 
 #[test]
-fn an_old_leader_gets_an_empty_acknowledgement_that_makes_it_step_down() {
+fn stale_leader_gets_response_that_makes_it_step_down() {
     for kind in [MessageType::MsgHeartbeat, MessageType::MsgApp] {
-        let mut raw = voters(&[1, 2, 3]).guarded().terms(&[3]).build();
-        let answers = step(&mut raw, from(2, kind, 2));
+        let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[3]).build();
+        let responses = step(&mut raw, from(2, kind, 2));
         let expected = Message { to: 2, ..ack(&raw, 1, 0) };
-        assert_eq!(answers, [expected]);
+        assert_eq!(responses, [expected]);
         let mut raw = voters(&[1, 2, 3]).terms(&[3]).build();
         assert_eq!(step(&mut raw, from(2, kind, 2)), [], "no response is needed without PreVote and CheckQuorum");
     }
-    let mut leader = voters(&[1, 2, 3]).guarded().leading();
+    let mut leader = voters(&[1, 2, 3]).etcd_defaults().build_leader();
     step(&mut leader, from(2, MessageType::MsgAppResp, 9));
     assert_eq!((role(&leader), term(&leader)), (Role::Follower, 9));
 }
 
 #[test]
-fn a_pre_vote_of_an_old_term_is_rejected_at_our_term() {
-    let mut raw = voters(&[1, 2, 3]).guarded().terms(&[4]).build();
-    let answers = step(&mut raw, request(MessageType::MsgPreVote, 2, 3));
-    assert!(answers[0].reject && answers[0].term == 4 && answers[0].kind == MessageType::MsgPreVoteResp);
+fn stale_pre_vote_is_rejected_with_current_term() {
+    let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[4]).build();
+    let responses = step(&mut raw, request(MessageType::MsgPreVote, 2, 3));
+    assert!(responses[0].reject && responses[0].term == 4 && responses[0].kind == MessageType::MsgPreVoteResp);
 }
 
 #[test]
-fn a_pre_vote_changes_neither_term_nor_vote_nor_timer_and_is_granted_at_the_candidates_term() {
-    let mut raw = voters(&[1, 2, 3]).guarded().terms(&[1]).build();
+fn pre_vote_leaves_term_vote_and_timer_unchanged() {
+    let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
     raw.set_election_timeout(5);
     ticks(&mut raw, 4);
-    let answers = step(&mut raw, request(MessageType::MsgPreVote, 2, 2));
-    assert!(!answers[0].reject && answers[0].term == 2, "a grant must carry the candidate's term");
+    let responses = step(&mut raw, request(MessageType::MsgPreVote, 2, 2));
+    assert!(!responses[0].reject && responses[0].term == 2, "a grant must carry the candidate's term");
     let state = raw.basic_status().hard_state;
     assert_eq!((state.term, state.vote), (1, 0));
     raw.tick();
     assert_eq!(role(&raw), Role::PreCandidate, "the election timer must not be reset");
 
-    let mut raw = voters(&[1, 2, 3]).guarded().terms(&[1, 1]).build();
+    let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1, 1]).build();
     let shorter = Message { index: 1, log_term: 1, ..from(2, MessageType::MsgPreVote, 2) };
-    let answers = step(&mut raw, shorter);
-    assert!(answers[0].reject && answers[0].term == 1, "a rejection must carry the voter's term");
+    let responses = step(&mut raw, shorter);
+    assert!(responses[0].reject && responses[0].term == 1, "a rejection must carry the voter's term");
 }
 
 #[test]
-fn a_pre_candidate_begins_no_term_until_a_quorum_would_vote_for_it() {
-    let mut raw = voters(&[1, 2, 3]).guarded().terms(&[1]).build();
+fn pre_candidate_increments_term_only_after_quorum() {
+    let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
     raw.campaign();
-    let asked = work(&mut raw);
-    assert!(asked.len() == 2 && asked.iter().all(|m| m.kind == MessageType::MsgPreVote && m.term == 2));
+    let requests = process_ready(&mut raw);
+    assert!(requests.len() == 2 && requests.iter().all(|m| m.kind == MessageType::MsgPreVote && m.term == 2));
     assert_eq!(term(&raw), 1);
-    let asked = step(&mut raw, from(2, MessageType::MsgPreVoteResp, 2));
-    assert!(asked.len() == 2 && asked.iter().all(|m| m.kind == MessageType::MsgVote && m.term == 2));
+    let requests = step(&mut raw, from(2, MessageType::MsgPreVoteResp, 2));
+    assert!(requests.len() == 2 && requests.iter().all(|m| m.kind == MessageType::MsgVote && m.term == 2));
     assert_eq!((term(&raw), role(&raw)), (2, Role::Candidate));
 }
 
 #[test]
-fn a_candidate_rejected_by_a_quorum_or_hearing_a_leader_follows_again() {
+fn candidate_steps_down_on_rejection_or_heartbeat() {
     let reject = |peer| Message { reject: true, ..from(peer, MessageType::MsgVoteResp, 1) };
     let mut raw = voters(&[1, 2, 3]).build();
     raw.campaign();
-    work(&mut raw);
+    process_ready(&mut raw);
     step(&mut raw, reject(2));
     assert_eq!(role(&raw), Role::Candidate);
     step(&mut raw, reject(3));
@@ -103,13 +103,13 @@ fn a_candidate_rejected_by_a_quorum_or_hearing_a_leader_follows_again() {
 
     let mut raw = voters(&[1, 2, 3]).build();
     raw.campaign();
-    work(&mut raw);
+    process_ready(&mut raw);
     step(&mut raw, from(3, MessageType::MsgHeartbeat, 1));
     assert_eq!((role(&raw), raw.leader()), (Role::Follower, 3));
 }
 
 #[test]
-fn a_node_votes_once_a_term_and_only_for_a_log_that_holds_all_of_its_own() {
+fn node_votes_once_per_term_and_only_for_up_to_date_log() {
     // The local log has terms 1, 2, 2. Each case gives the index and term of the candidate's last entry, and whether the vote is granted.
     for (index, log_term, granted) in [(3, 2, true), (4, 2, true), (1, 3, true), (2, 2, false), (9, 1, false)] {
         let mut raw = voters(&[1, 2, 3]).terms(&[1, 2, 2]).build();
@@ -123,7 +123,7 @@ fn a_node_votes_once_a_term_and_only_for_a_log_that_holds_all_of_its_own() {
 }
 
 #[test]
-fn a_vote_leaves_only_with_the_append_that_makes_it_durable() {
+fn vote_is_sent_only_after_it_is_durable() {
     let mut raw = voters(&[1, 2, 3]).build();
     raw.step(request(MessageType::MsgVote, 2, 1)).expect("the message is accepted");
     let ready = raw.ready();
@@ -134,7 +134,7 @@ fn a_vote_leaves_only_with_the_append_that_makes_it_durable() {
 }
 
 #[test]
-fn a_candidate_leads_only_once_its_own_vote_is_durable_even_if_the_others_are_a_quorum() {
+fn candidate_becomes_leader_only_after_own_vote_is_durable() {
     let mut raw = voters(&[1, 2, 3]).build();
     raw.campaign();
     let messages = raw.ready().messages;
@@ -147,28 +147,28 @@ fn a_candidate_leads_only_once_its_own_vote_is_durable_even_if_the_others_are_a_
 }
 
 #[test]
-fn a_candidate_asks_for_votes_only_with_a_log_that_is_durable() {
+fn candidate_requests_votes_only_after_log_is_durable() {
     let mut raw = voters(&[1, 2, 3]).build();
     let entries = vec![entry(1, 1)];
     raw.step(Message { entries, ..from(2, MessageType::MsgApp, 1) }).expect("the message is accepted");
-    let under_way = raw.ready().messages.remove(0);
+    let pending_append = raw.ready().messages.remove(0);
     raw.campaign();
     let ready = raw.ready();
-    assert_eq!(only(&ready.messages, MessageType::MsgVote), [], "must not request votes before entry 1 is durable");
-    deliver(&mut raw, under_way.responses);
-    let asked = deliver(&mut raw, ready.messages.into_iter().flat_map(|m| m.responses).collect());
-    assert_eq!(asked.iter().map(|m| (m.kind, m.index)).collect::<Vec<_>>(), [(MessageType::MsgVote, 1); 2]);
+    assert_eq!(of_kind(&ready.messages, MessageType::MsgVote), [], "must not request votes before entry 1 is durable");
+    deliver(&mut raw, pending_append.responses);
+    let requests = deliver(&mut raw, ready.messages.into_iter().flat_map(|m| m.responses).collect());
+    assert_eq!(requests.iter().map(|m| (m.kind, m.index)).collect::<Vec<_>>(), [(MessageType::MsgVote, 1); 2]);
 }
 
 #[test]
-fn a_leader_without_a_quorum_of_active_followers_steps_down() {
-    let mut raw = voters(&[1, 2, 3]).guarded().leading();
+fn leader_steps_down_without_active_quorum() {
+    let mut raw = voters(&[1, 2, 3]).etcd_defaults().build_leader();
     ticks(&mut raw, ELECTION_TICK);
     assert_eq!(role(&raw), Role::Follower, "no follower responded within the election timeout");
 
-    let mut raw = voters(&[1, 2, 3]).guarded().leading();
+    let mut raw = voters(&[1, 2, 3]).etcd_defaults().build_leader();
     for _ in 0..3 {
-        let active = beat(&raw, 3);
+        let active = heartbeat_resp(&raw, 3);
         step(&mut raw, active);
         ticks(&mut raw, ELECTION_TICK);
         assert_eq!(role(&raw), Role::Leader, "one active follower completes the quorum");
@@ -178,7 +178,7 @@ fn a_leader_without_a_quorum_of_active_followers_steps_down() {
 }
 
 #[test]
-fn nobody_stands_for_election_while_a_committed_conf_change_is_unapplied() {
+fn unapplied_conf_change_prevents_campaign() {
     let change = ConfChange { kind: ConfChangeKind::AddNode, node_id: 4, ..ConfChange::default() };
     let data = change.encode().into();
     let mut raw = voters(&[1, 2, 3]).terms(&[1]).commit(1).build();
@@ -192,13 +192,13 @@ fn nobody_stands_for_election_while_a_committed_conf_change_is_unapplied() {
     raw.step(append).expect("the message is accepted");
     raw.campaign();
     assert_eq!(role(&raw), Role::Follower);
-    work(&mut raw);
+    process_ready(&mut raw);
     raw.campaign();
     assert_eq!(role(&raw), Role::Candidate, "can campaign once the conf change is applied");
 }
 
 #[test]
-fn nobody_stands_for_election_while_a_snapshot_is_being_stored() {
+fn pending_snapshot_prevents_campaign() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1]).build();
     let snap = Message { snapshot: Some(snapshot(1, 9, &[1, 2, 3])), ..from(2, MessageType::MsgSnap, 1) };
     raw.step(snap).expect("the message is accepted");
@@ -212,30 +212,30 @@ fn nobody_stands_for_election_while_a_snapshot_is_being_stored() {
 }
 
 #[test]
-fn a_node_told_to_take_over_stands_at_once_without_a_pre_vote() {
-    let mut raw = voters(&[1, 2, 3]).guarded().terms(&[1]).build();
+fn timeout_now_starts_election_without_pre_vote() {
+    let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
     step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
-    let asked = step(&mut raw, from(2, MessageType::MsgTimeoutNow, 1));
-    assert_eq!(asked.len(), 2);
-    for m in asked {
+    let requests = step(&mut raw, from(2, MessageType::MsgTimeoutNow, 1));
+    assert_eq!(requests.len(), 2);
+    for m in requests {
         assert_eq!((m.kind, m.term, &m.context[..]), (MessageType::MsgVote, 2, &b"CampaignTransfer"[..]));
     }
 }
 
 #[test]
-fn a_learner_never_stands_for_election_but_votes_when_asked() {
+fn learner_votes_but_never_campaigns() {
     let mut raw = voters(&[2, 3]).learners(&[1]).terms(&[1]).build();
     ticks(&mut raw, 5 * ELECTION_TICK);
     raw.campaign();
     step(&mut raw, from(2, MessageType::MsgTimeoutNow, 1));
     assert_eq!((role(&raw), term(&raw)), (Role::Follower, 1));
-    let answers = step(&mut raw, request(MessageType::MsgVote, 2, 2));
-    assert!(!answers[0].reject);
+    let responses = step(&mut raw, request(MessageType::MsgVote, 2, 2));
+    assert!(!responses[0].reject);
 }
 
 #[test]
-fn a_transfer_blocks_proposals_and_is_given_up_after_an_election_timeout() {
-    let mut raw = voters(&[1, 2, 3]).leading();
+fn transfer_blocks_proposals_and_aborts_after_election_timeout() {
+    let mut raw = voters(&[1, 2, 3]).build_leader();
     raw.transfer_leader(2);
     assert_eq!(raw.propose("x".into()), Err(raft::Error::ProposalDropped));
     ticks(&mut raw, ELECTION_TICK);
@@ -244,22 +244,22 @@ fn a_transfer_blocks_proposals_and_is_given_up_after_an_election_timeout() {
 }
 
 #[test]
-fn a_transferee_takes_over_as_soon_as_its_log_is_complete() {
-    let mut raw = voters(&[1, 2, 3]).leading();
+fn timeout_now_is_sent_when_transferee_catches_up() {
+    let mut raw = voters(&[1, 2, 3]).build_leader();
     raw.transfer_leader(2);
-    assert_eq!(only(&work(&mut raw), MessageType::MsgTimeoutNow), []);
+    assert_eq!(of_kind(&process_ready(&mut raw), MessageType::MsgTimeoutNow), []);
     let done = ack(&raw, 2, raw.last_index());
     let sent = step(&mut raw, done);
-    assert_eq!(only(&sent, MessageType::MsgTimeoutNow).len(), 1);
-    let mut raw = voters(&[1, 2, 3]).learners(&[4]).leading();
-    for (id, why) in [(1, "itself"), (4, "a learner"), (9, "a non-member")] {
+    assert_eq!(of_kind(&sent, MessageType::MsgTimeoutNow).len(), 1);
+    let mut raw = voters(&[1, 2, 3]).learners(&[4]).build_leader();
+    for (id, target) in [(1, "itself"), (4, "a learner"), (9, "a non-member")] {
         raw.transfer_leader(id);
-        assert_eq!(raw.basic_status().transferee, 0, "{why}");
+        assert_eq!(raw.basic_status().transferee, 0, "{target}");
     }
 }
 
 #[test]
-fn one_voter_elects_itself_once_its_vote_is_durable() {
+fn sole_voter_becomes_leader_after_vote_is_durable() {
     let mut raw = voters(&[1]).build();
     raw.campaign();
     let ready = raw.ready();
@@ -269,7 +269,7 @@ fn one_voter_elects_itself_once_its_vote_is_durable() {
 }
 
 #[test]
-fn election_timeouts_differ_and_stay_within_their_range() {
+fn election_timeouts_are_randomized_within_range() {
     let fired = |seed| {
         let mut raw = voters(&[1, 2, 3]).with(|c| c.seed = seed).build();
         (1..).find(|_| {

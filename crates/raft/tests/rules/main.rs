@@ -1,8 +1,8 @@
 //! Single-node tests of raft rules that have caused bugs in the past, plus randomized cluster tests on a faulty network.
 
 mod election;
-mod hostile;
-mod lab;
+mod invalid_messages;
+mod harness;
 mod membership;
 mod network;
 mod reads;

@@ -87,7 +87,7 @@ struct Node {
 
 /// Cluster-wide observations, used to check the safety properties.
 #[derive(Default)]
-struct Witness {
+struct History {
     leaders: BTreeMap<u64, u64>,
     /// Maps `(index, term)` to the entry's data and the term of its predecessor.
     entries: BTreeMap<(u64, u64), (bytes::Bytes, u64)>,
@@ -104,7 +104,7 @@ struct World {
     nodes: Vec<Node>,
     messages: Vec<Message>,
     cut: BTreeSet<(u64, u64)>,
-    witness: Witness,
+    history: History,
     counter: u64,
     healed: bool,
 }
@@ -118,7 +118,7 @@ impl World {
             nodes: Vec::new(),
             messages: Vec::new(),
             cut: BTreeSet::new(),
-            witness: Witness::default(),
+            history: History::default(),
             counter: 0,
             healed: false,
         };
@@ -154,13 +154,13 @@ impl World {
         &mut self.nodes[id as usize - 1]
     }
 
-    fn any(&mut self) -> u64 {
+    fn random_id(&mut self) -> u64 {
         1 + self.random.below(self.nodes.len() as u64)
     }
 
     /// Performs one random action or fault.
-    fn step(&mut self, changing: bool) {
-        let id = self.any();
+    fn step(&mut self, reconfigure: bool) {
+        let id = self.random_id();
         match self.random.below(1000) {
             0..450 => self.deliver_any(),
             450..600 => self.store(id),
@@ -169,13 +169,13 @@ impl World {
             880..930 => self.propose(id),
             930..970 => self.read(id),
             970..976 => self.crash(id),
-            976..984 => self.cut_or_mend(),
+            976..984 => self.repartition(),
             984..990 => self.compact(id),
             990..994 => {
-                let to = self.any();
+                let to = self.random_id();
                 self.node(id).raw.transfer_leader(to);
             }
-            _ if changing => self.change_members(id),
+            _ if reconfigure => self.change_members(id),
             _ => {}
         }
         self.collect(id);
@@ -188,9 +188,9 @@ impl World {
             let ready = self.node(id).raw.ready();
             for state in ready.read_states {
                 let number = u64::from_be_bytes(state.request_ctx[..].try_into().expect("the context is a read ID"));
-                let least = self.witness.reads[&number];
-                assert!(state.index >= least, "seed {}: a stale read at {} < {least}", self.seed, state.index);
-                self.witness.reads_done += 1;
+                let min_index = self.history.reads[&number];
+                assert!(state.index >= min_index, "seed {}: a stale read at {} < {min_index}", self.seed, state.index);
+                self.history.reads_done += 1;
             }
             for message in ready.messages {
                 match message.to {
@@ -246,9 +246,9 @@ impl World {
             assert!(m.term >= old.term, "seed {seed}: the term decreased");
             let changed = m.term == old.term && old.vote != 0 && m.vote != old.vote;
             assert!(!changed, "seed {seed}: node {id} voted twice in term {}", m.term);
-            let promised = (m.term, m.vote) != (old.term, old.vote);
+            let term_or_vote_changed = (m.term, m.vote) != (old.term, old.vote);
             disk.unsynced = Some(HardState { term: m.term, vote: m.vote, commit: m.commit });
-            must_sync |= promised;
+            must_sync |= term_or_vote_changed;
         }
         // A write of only the commit index may stay unsynced. Any later sync makes it durable.
         if must_sync || !lazy {
@@ -260,14 +260,14 @@ impl World {
             let node = &mut self.nodes[id as usize - 1];
             node.applied = snapshot.metadata.index;
             node.conf_state = snapshot.metadata.conf_state.clone();
-            let (entry, _) = &self.witness.applied[&snapshot.metadata.index];
+            let (entry, _) = &self.history.applied[&snapshot.metadata.index];
             assert_eq!(entry.term, snapshot.metadata.term, "seed {seed}: the snapshot's term conflicts with the applied entry");
         }
         let disk = &mut self.nodes[id as usize - 1].disk;
         for entry in &m.entries {
             disk.write(entry);
             let before = disk.term(entry.index - 1).expect("no gaps");
-            let known = self.witness.entries.entry((entry.index, entry.term)).or_insert((entry.data.clone(), before));
+            let known = self.history.entries.entry((entry.index, entry.term)).or_insert((entry.data.clone(), before));
             assert_eq!(*known, (entry.data.clone(), before), "seed {seed}: logs don't match at {}", entry.index);
         }
     }
@@ -303,16 +303,16 @@ impl World {
         let durable = index <= node.disk.base() || node.disk.term(index) == Some(entry.term);
         assert!(durable, "seed {seed}: node {id} applied entry {index} before it was durable");
         let term = node.raw.basic_status().hard_state.term;
-        let (known, _) = self.witness.applied.entry(index).or_insert((entry.clone(), term));
+        let (known, _) = self.history.applied.entry(index).or_insert((entry.clone(), term));
         assert_eq!(known, entry, "seed {seed}: node {id} applied a different entry at {index}");
         node.applied = index;
         if entry.kind == EntryKind::ConfChange {
             let change = ConfChange::decode(entry.data.clone()).expect("the test proposed a valid conf change");
             // An invalid change fails on every node, so treat it as a no-op.
-            let nothing = ConfChange::default();
+            let noop = ConfChange::default();
             node.conf_state = match node.raw.apply_conf_change(&change) {
                 Ok(state) => state,
-                Err(_) => node.raw.apply_conf_change(&nothing).expect("a no-op change is always valid"),
+                Err(_) => node.raw.apply_conf_change(&noop).expect("a no-op change is always valid"),
             };
         }
     }
@@ -326,8 +326,8 @@ impl World {
     fn read(&mut self, id: u64) {
         self.counter += 1;
         let number = self.counter;
-        let least = self.witness.applied.keys().next_back().copied().unwrap_or(0);
-        self.witness.reads.insert(number, least);
+        let min_index = self.history.applied.keys().next_back().copied().unwrap_or(0);
+        self.history.reads.insert(number, min_index);
         self.node(id).raw.read_index(number.to_be_bytes().to_vec().into());
     }
 
@@ -336,7 +336,7 @@ impl World {
         *self.node(id) = self.boot(id, disk);
     }
 
-    fn cut_or_mend(&mut self) {
+    fn repartition(&mut self) {
         self.cut.clear();
         if self.random.chance(60) {
             let side: BTreeSet<u64> = (1..=self.nodes.len() as u64).filter(|_| self.random.chance(40)).collect();
@@ -367,11 +367,11 @@ impl World {
         disk.entries.drain(..(index - disk.base()) as usize);
         disk.snapshot = snapshot.clone();
         node.raw.storage_mut().set_snapshot(snapshot);
-        node.raw.storage_mut().compact_behind(index, keep, usize::MAX);
+        node.raw.storage_mut().compact(index, keep, usize::MAX);
     }
 
     fn change_members(&mut self, id: u64) {
-        let node_id = self.any();
+        let node_id = self.random_id();
         let kind = match self.random.below(3) {
             0 => ConfChangeKind::RemoveNode,
             1 => ConfChangeKind::AddLearnerNode,
@@ -389,12 +389,12 @@ impl World {
             return;
         }
         let term = status.hard_state.term;
-        let known = self.witness.leaders.insert(term, id);
+        let known = self.history.leaders.insert(term, id);
         assert!(known.is_none_or(|k| k == id), "seed {}: both {known:?} and {id} are leader of term {term}", self.seed);
         if known.is_none() {
             let durable = self.nodes[id as usize - 1].disk.hard_state;
             assert_eq!((durable.term, durable.vote), (term, id), "seed {}: the leader's own vote is not durable", self.seed);
-            for (index, (entry, applied_in)) in &self.witness.applied {
+            for (index, (entry, applied_in)) in &self.history.applied {
                 let own = raw.term(*index);
                 let has = own == Some(entry.term) || *index < raw.storage().first_index();
                 assert!(has || *applied_in >= term, "seed {}: leader {id} of term {term} lacks entry {index}", self.seed);
@@ -408,7 +408,7 @@ impl World {
     fn heal(&mut self) {
         self.healed = true;
         self.cut.clear();
-        let before = self.witness.applied.len();
+        let before = self.history.applied.len();
         for round in 0..400 {
             for id in 1..=self.nodes.len() as u64 {
                 self.node(id).raw.tick();
@@ -426,8 +426,8 @@ impl World {
                 self.deliver(message, false);
             }
         }
-        assert!(self.witness.applied.len() > before, "seed {}: no progress after the network healed", self.seed);
-        let last = self.witness.applied.keys().next_back().copied();
+        assert!(self.history.applied.len() > before, "seed {}: no progress after the network healed", self.seed);
+        let last = self.history.applied.keys().next_back().copied();
         for (id, node) in (1..).zip(&self.nodes) {
             assert_eq!(Some(node.applied), last, "seed {}: node {id} did not catch up", self.seed);
         }
@@ -435,19 +435,19 @@ impl World {
 }
 
 /// Runs the seeds, and fails if they produced too few elections, entries or reads to be meaningful.
-fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, changing: bool) {
+fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, reconfigure: bool) {
     let (mut leaders, mut applied, mut reads) = (0, 0, 0);
     for seed in seeds.clone() {
         let mut world = World::new(seed, size, voters);
         for _ in 0..6000 {
-            world.step(changing);
+            world.step(reconfigure);
         }
-        if !changing {
+        if !reconfigure {
             world.heal();
         }
-        leaders += world.witness.leaders.len();
-        applied += world.witness.applied.len();
-        reads += world.witness.reads_done;
+        leaders += world.history.leaders.len();
+        applied += world.history.applied.len();
+        reads += world.history.reads_done;
     }
     let count = seeds.count();
     println!("{size} nodes, {count} seeds: {leaders} leaders, {applied} entries, {reads} reads");
@@ -455,16 +455,16 @@ fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, changing: bool) {
 }
 
 #[test]
-fn three_nodes_stay_safe_over_a_hostile_network_and_catch_up_when_it_heals() {
+fn three_node_cluster_is_safe_and_converges_on_faulty_network() {
     run(0..60, 3, 3, false);
 }
 
 #[test]
-fn five_nodes_stay_safe_over_a_hostile_network_and_catch_up_when_it_heals() {
+fn five_node_cluster_is_safe_and_converges_on_faulty_network() {
     run(100..140, 5, 5, false);
 }
 
 #[test]
-fn members_that_come_and_go_cost_no_safety() {
+fn cluster_is_safe_during_membership_changes() {
     run(200..260, 5, 3, true);
 }

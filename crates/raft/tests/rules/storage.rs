@@ -1,6 +1,6 @@
 //! Tests for storage writes: pipelined appends, responses that arrive after a term change, and synchronous mode.
 
-use crate::lab::*;
+use crate::harness::*;
 use api::raft::{Message, MessageType};
 use raft::{LOCAL_APPLY_THREAD, RawNode};
 
@@ -11,18 +11,18 @@ fn append(leader: u64, term: u64, index: u64, log_term: u64, count: u64) -> Mess
 }
 
 /// Returns the `MsgStorageAppend` of the next `Ready`.
-fn handed_out(raw: &mut RawNode) -> Message {
+fn next_storage_append(raw: &mut RawNode) -> Message {
     let messages = raw.ready().messages;
-    only(&messages, MessageType::MsgStorageAppend).pop().expect("an append")
+    of_kind(&messages, MessageType::MsgStorageAppend).pop().expect("an append")
 }
 
 #[test]
-fn several_appends_are_under_way_and_complete_in_order() {
+fn pipelined_appends_complete_in_order() {
     let mut raw = voters(&[1, 2, 3]).build();
     let mut appends = Vec::new();
     for index in 0..3 {
         raw.step(append(2, 1, index, if index == 0 { 0 } else { 1 }, 1)).expect("the message is accepted");
-        appends.push(handed_out(&mut raw));
+        appends.push(next_storage_append(&mut raw));
     }
     assert!(!raw.has_ready(), "work must not be issued twice");
     for (at, a) in (1..).zip(appends) {
@@ -34,12 +34,12 @@ fn several_appends_are_under_way_and_complete_in_order() {
 }
 
 #[test]
-fn a_completion_of_an_older_term_counts_for_a_snapshot_but_not_for_entries() {
+fn stale_append_response_stabilizes_snapshot_but_not_entries() {
     let mut raw = voters(&[1, 2, 3]).build();
     raw.step(append(2, 1, 0, 0, 2)).expect("the message is accepted");
-    let old = handed_out(&mut raw);
+    let old = next_storage_append(&mut raw);
     raw.step(append(3, 2, 0, 0, 2)).expect("the message is accepted");
-    let new = handed_out(&mut raw);
+    let new = next_storage_append(&mut raw);
     deliver(&mut raw, old.responses);
     assert_eq!(raw.storage().last_index(), 0, "replaced entries must not become stable");
     deliver(&mut raw, new.responses);
@@ -48,18 +48,18 @@ fn a_completion_of_an_older_term_counts_for_a_snapshot_but_not_for_entries() {
     let mut raw = voters(&[1, 2, 3]).build();
     let snap = Message { snapshot: Some(snapshot(1, 9, &[1, 2, 3])), ..from(2, MessageType::MsgSnap, 1) };
     raw.step(snap).expect("the message is accepted");
-    let old = handed_out(&mut raw);
+    let old = next_storage_append(&mut raw);
     raw.step(from(3, MessageType::MsgHeartbeat, 2)).expect("the message is accepted");
     deliver(&mut raw, old.responses);
     assert_eq!(raw.storage().first_index(), 10, "a snapshot stays valid after a term change");
 }
 
 #[test]
-fn a_completion_in_the_same_term_counts_only_if_the_entry_is_still_there() {
+fn append_response_for_replaced_entry_is_ignored() {
     // The leader of term 3 overwrites an entry from term 1. The first write's response is then forged to carry the current term.
     let mut raw = voters(&[1, 2, 3]).build();
     raw.step(append(2, 1, 0, 0, 1)).expect("the message is accepted");
-    let first = handed_out(&mut raw);
+    let first = next_storage_append(&mut raw);
     raw.step(append(3, 3, 0, 0, 1)).expect("the message is accepted");
     let mut faked = first.responses.into_iter().find(|m| m.kind == MessageType::MsgStorageAppendResp).expect("a storage response");
     faked.term = 3;
@@ -68,7 +68,7 @@ fn a_completion_in_the_same_term_counts_only_if_the_entry_is_still_there() {
 }
 
 #[test]
-fn an_entry_is_applied_only_when_it_is_committed_and_durable() {
+fn entry_is_applied_only_when_committed_and_durable() {
     let mut raw = voters(&[1, 2, 3]).build();
     raw.step(Message { commit: 2, ..append(2, 1, 0, 0, 2) }).expect("the message is accepted");
     let messages = raw.ready().messages;
@@ -83,8 +83,8 @@ fn an_entry_is_applied_only_when_it_is_committed_and_durable() {
 }
 
 #[test]
-fn no_more_is_handed_to_apply_than_its_limit_until_something_is_applied() {
-    let mut raw = voters(&[1]).with(|c| c.max_committed_size_per_ready = 30).leading();
+fn apply_batches_respect_size_limit() {
+    let mut raw = voters(&[1]).with(|c| c.max_committed_size_per_ready = 30).build_leader();
     (0..5).for_each(|_| raw.propose(vec![7; 20].into()).expect("the leader accepts proposals"));
     let append = raw.ready().messages.remove(0);
     deliver(&mut raw, append.responses);
@@ -103,36 +103,36 @@ fn no_more_is_handed_to_apply_than_its_limit_until_something_is_applied() {
 }
 
 #[test]
-fn a_commit_index_alone_need_not_be_synced() {
+fn commit_index_update_does_not_require_sync() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1]).build();
     step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
     raw.step(Message { commit: 2, ..from(2, MessageType::MsgHeartbeat, 1) }).expect("the message is accepted");
     let ready = raw.ready();
     assert!(!ready.must_sync);
-    let append = only(&ready.messages, MessageType::MsgStorageAppend).remove(0);
+    let append = of_kind(&ready.messages, MessageType::MsgStorageAppend).remove(0);
     assert_eq!((append.term, append.commit), (1, 2), "the commit index must still be written");
 }
 
 #[test]
-fn a_hard_state_that_did_not_change_is_not_stored_again() {
-    let mut raw = voters(&[1]).leading();
+fn unchanged_hard_state_is_not_rewritten() {
+    let mut raw = voters(&[1]).build_leader();
     raw.propose("x".into()).expect("the leader accepts proposals");
-    let append = handed_out(&mut raw);
+    let append = next_storage_append(&mut raw);
     assert_eq!((append.term, append.vote, append.commit), (0, 0, 0));
 }
 
 #[test]
-fn a_restart_that_applied_more_than_its_stored_commit_index_stores_it() {
+fn restart_persists_commit_index_implied_by_applied_index() {
     let mut storage = raft::MemoryStorage::new();
     let hard_state = api::raft::HardState { term: 1, vote: 1, commit: 1 };
     storage.restore(snapshot(1, 3, &[1]), hard_state);
     let config = raft::Config { id: 1, applied: 3, ..raft::Config::default() };
     let mut raw = RawNode::new(config, storage).expect("the stored state is valid");
-    assert_eq!(handed_out(&mut raw).commit, 3);
+    assert_eq!(next_storage_append(&mut raw).commit, 3);
 }
 
 #[test]
-fn a_log_that_lost_committed_or_applied_entries_is_refused() {
+fn log_missing_committed_or_applied_entries_is_rejected() {
     let build = |commit, applied| {
         let mut storage = raft::MemoryStorage::new();
         storage.restore(snapshot(1, 3, &[1]), api::raft::HardState { term: 1, vote: 1, commit });
@@ -144,7 +144,7 @@ fn a_log_that_lost_committed_or_applied_entries_is_refused() {
 }
 
 #[test]
-fn settings_out_of_range_are_refused() {
+fn invalid_config_is_rejected() {
     let refused = |change: fn(&mut raft::Config)| {
         let mut config = raft::Config { id: 1, ..raft::Config::default() };
         change(&mut config);
@@ -160,7 +160,7 @@ fn settings_out_of_range_are_refused() {
 }
 
 #[test]
-fn synchronous_readys_carry_their_work_themselves() {
+fn synchronous_ready_uses_no_storage_messages() {
     let mut raw = voters(&[1]).with(|c| c.async_storage_writes = false).build();
     raw.campaign();
     let mut applied = 0;
@@ -174,9 +174,9 @@ fn synchronous_readys_carry_their_work_themselves() {
 }
 
 #[test]
-fn no_log_line_is_made_unless_asked_for() {
+fn log_lines_respect_log_level() {
     let lines = |level| {
-        let mut raw = voters(&[1]).with(|c| c.log_level = level).leading();
+        let mut raw = voters(&[1]).with(|c| c.log_level = level).build_leader();
         raw.take_logs().into_iter().map(|l| l.text).collect::<Vec<_>>()
     };
     assert_eq!(lines(None), [] as [String; 0]);

@@ -1,8 +1,8 @@
 //! What both pages of golang.org/x/net/trace have in common: their arguments, the look of tables, times.
 
-use crate::answers::Body;
-use crate::health::pairs;
-use crate::plain::answer;
+use crate::response_body::Body;
+use crate::health::query_pairs;
+use crate::plain::build_response;
 use http::{HeaderValue, Response, StatusCode};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -22,7 +22,7 @@ pub(super) struct Asked {
 
 impl Asked {
     pub fn of(query: &str) -> Asked {
-        let given = pairs(query);
+        let given = query_pairs(query);
         let first = |name: &str| given.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
         let family = first("fam").filter(|family| !family.is_empty());
         let column = first("b").and_then(|column| column.parse().ok()).filter(|column| *column >= -1);
@@ -32,7 +32,7 @@ impl Asked {
 }
 
 pub(super) fn page(text: String) -> Response<Body> {
-    answer(StatusCode::OK, HeaderValue::from_static("text/html; charset=utf-8"), text)
+    build_response(StatusCode::OK, HeaderValue::from_static("text/html; charset=utf-8"), text)
 }
 
 /// The head of a page.

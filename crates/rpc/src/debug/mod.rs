@@ -1,14 +1,14 @@
 //! Debug endpoints: profiles (with `--enable-pprof` or the debug log level), and recent calls and events (debug log level only). As in Go etcd, any client with HTTP access to the client port can read them.
 
 mod events;
-pub(crate) mod fields;
+pub(crate) mod header_log;
 mod history;
 mod html;
 mod pprof;
 pub(crate) mod requests;
 
-use crate::answers::Body;
-use crate::plain::{self, Web};
+use crate::response_body::Body;
+use crate::plain::{self, HttpConfig};
 use http::Response;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
@@ -17,7 +17,7 @@ use hyper::body::Incoming;
 pub(crate) use requests::remember;
 
 /// Fuzzing entry point that returns whether `query` contains addresses or selects a list.
-pub(crate) fn understands(query: &str) -> bool {
+pub(crate) fn parses_query(query: &str) -> bool {
     pprof::addresses(query).count() + usize::from(html::Asked::of(query).list.is_some()) > 0
 }
 
@@ -25,22 +25,22 @@ pub(crate) fn understands(query: &str) -> bool {
 pub async fn profiles(
     request: Request<Incoming>,
 ) -> Option<Response<impl http_body::Body<Data = bytes::Bytes, Error = std::convert::Infallible>>> {
-    let web = Web { profiles: true, ..Web::default() };
+    let config = HttpConfig { profiles: true, ..HttpConfig::default() };
     let path = request.uri().path().to_owned();
     if path != "/debug/pprof" && !path.starts_with("/debug/pprof/") {
         return None;
     }
-    Some(serve(&web, &path, request).await)
+    Some(serve(&config, &path, request).await)
 }
 
 /// Serves the paths under `/debug/`, except `/debug/vars`.
-pub(crate) async fn serve(web: &Web, path: &str, request: Request<Incoming>) -> Response<Body> {
+pub(crate) async fn serve(config: &HttpConfig, path: &str, request: Request<Incoming>) -> Response<Body> {
     let query = request.uri().query().unwrap_or_default().to_owned();
     match path {
-        "/debug/requests" if web.traces => html::page(requests::page(&html::Asked::of(&query))),
-        "/debug/events" if web.traces => html::page(events::page(&html::Asked::of(&query))),
-        "/debug/pprof" if web.profiles => plain::below(request.method(), "/debug/pprof/"),
-        _ => match path.strip_prefix("/debug/pprof/").filter(|_| web.profiles) {
+        "/debug/requests" if config.traces => html::page(requests::page(&html::Asked::of(&query))),
+        "/debug/events" if config.traces => html::page(events::page(&html::Asked::of(&query))),
+        "/debug/pprof" if config.profiles => plain::redirect_to_directory(request.method(), "/debug/pprof/"),
+        _ => match path.strip_prefix("/debug/pprof/").filter(|_| config.profiles) {
             Some(name) => pprof::serve(name, &query, request.into_body()).await,
             None => plain::error(StatusCode::NOT_FOUND, "404 page not found"),
         },

@@ -1,6 +1,6 @@
 //! Maps gRPC errors to HTTP responses, following grpc-gateway's `HTTPStatusFromCode` and `google.rpc.Status`.
 
-use crate::answers::Body;
+use crate::response_body::Body;
 use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::json;
@@ -29,18 +29,18 @@ pub(crate) fn http_status(code: Code) -> StatusCode {
 }
 
 /// Formats a status as `{"code":N,"message":"..."}`, omitting an empty message.
-fn told(why: &Status) -> serde_json::Value {
-    match why.message() {
-        "" => json!({"code": why.code() as i32}),
-        message => json!({"code": why.code() as i32, "message": message}),
+fn status_json(err: &Status) -> serde_json::Value {
+    match err.message() {
+        "" => json!({"code": err.code() as i32}),
+        message => json!({"code": err.code() as i32, "message": message}),
     }
 }
 
 /// Builds the HTTP response for a failed call.
-pub(crate) fn refused(why: &Status) -> Response<Body> {
-    let mut response = with(http_status(why.code()), told(why).to_string());
-    if why.code() == Code::Unauthenticated
-        && let Ok(message) = HeaderValue::from_str(why.message())
+pub(crate) fn error_response(err: &Status) -> Response<Body> {
+    let mut response = json_response(http_status(err.code()), status_json(err).to_string());
+    if err.code() == Code::Unauthenticated
+        && let Ok(message) = HeaderValue::from_str(err.message())
     {
         response.headers_mut().insert(WWW_AUTHENTICATE, message);
     }
@@ -49,23 +49,23 @@ pub(crate) fn refused(why: &Status) -> Response<Body> {
 
 /// Builds grpc-gateway's response to a request that matches no route. `code` is the gRPC equivalent of `status`.
 pub(crate) fn no_route(status: StatusCode, code: Code, message: &str) -> Response<Body> {
-    with(status, told(&Status::new(code, message)).to_string())
+    json_response(status, status_json(&Status::new(code, message)).to_string())
 }
 
 /// Builds the HTTP response for a stream that failed before its first message.
-pub(crate) fn refused_stream(why: &Status) -> Response<Body> {
-    with(http_status(why.code()), line(why))
+pub(crate) fn stream_error_response(err: &Status) -> Response<Body> {
+    json_response(http_status(err.code()), error_line(err))
 }
 
 /// Formats the last line of a failed stream, `{"error":{...}}`.
-pub(crate) fn line(why: &Status) -> String {
-    let json = json!({"error": told(why)}).to_string();
+pub(crate) fn error_line(err: &Status) -> String {
+    let json = json!({"error": status_json(err)}).to_string();
     let escaped = super::json::escape_html(json.into_bytes());
     // Escaping preserves valid UTF-8, so the conversion is lossless.
     String::from_utf8_lossy(&escaped).into_owned() + "\n"
 }
 
-fn with(status: StatusCode, text: String) -> Response<Body> {
+fn json_response(status: StatusCode, text: String) -> Response<Body> {
     let mut response = Response::new(Body::Text(text.into()));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, JSON);
@@ -78,10 +78,10 @@ mod tests {
 
     #[test]
     fn errors_have_code_and_message_and_no_details() {
-        assert_eq!(line(&Status::out_of_range("a < b")), "{\"error\":{\"code\":11,\"message\":\"a \\u003c b\"}}\n");
-        assert_eq!(told(&Status::unknown("")).to_string(), r#"{"code":2}"#);
+        assert_eq!(error_line(&Status::out_of_range("a < b")), "{\"error\":{\"code\":11,\"message\":\"a \\u003c b\"}}\n");
+        assert_eq!(status_json(&Status::unknown("")).to_string(), r#"{"code":2}"#);
         assert_eq!(http_status(Code::Cancelled).as_u16(), 499);
-        let response = refused(&Status::unauthenticated("etcdserver: invalid auth token"));
+        let response = error_response(&Status::unauthenticated("etcdserver: invalid auth token"));
         assert_eq!(response.status(), 401);
         assert_eq!(response.headers()["www-authenticate"], "etcdserver: invalid auth token");
     }

@@ -19,7 +19,7 @@ const DEPTH_MAX: usize = 10_000;
 const SHALLOW_MAX: usize = 16;
 
 /// Returns the request and response descriptors of `/package.Service/Method`, or `None` if the method is unknown.
-pub(crate) fn messages_of(path: &str) -> Option<(MessageDescriptor, MessageDescriptor)> {
+pub(crate) fn method_descriptors(path: &str) -> Option<(MessageDescriptor, MessageDescriptor)> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     let service = POOL.get_service_by_name(service)?;
     let method = service.methods().find(|known| known.name() == method)?;
@@ -30,13 +30,13 @@ pub(crate) fn messages_of(path: &str) -> Option<(MessageDescriptor, MessageDescr
 ///
 /// # Errors
 /// Returns the parser's error message if the JSON is invalid or nested too deeply.
-pub(crate) fn decode_request(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, String> {
+pub(crate) fn decode_request(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Bytes, String> {
     let Shape { depth, has_floats } = shape(json);
     if depth > DEPTH_MAX {
         return Err(format!("JSON is nested more than {DEPTH_MAX} levels deep"));
     }
-    let convert = |json: &[u8]| transcode(kind, json, depth).map_err(|e| e.to_string());
-    let normalized = || super::spelling::normalize(kind, json).map(|json| convert(&json));
+    let convert = |json: &[u8]| transcode(descriptor, json, depth).map_err(|e| e.to_string());
+    let normalized = || super::normalize::normalize(descriptor, json).map(|json| convert(&json));
     if has_floats {
         // Normalize first, because the parser would silently round such numbers to `f64`.
         return normalized().unwrap_or_else(|| convert(json));
@@ -44,25 +44,25 @@ pub(crate) fn decode_request(kind: &MessageDescriptor, json: &[u8]) -> Result<By
     convert(json).or_else(|error| normalized().unwrap_or(Err(error)))
 }
 
-fn transcode(kind: &MessageDescriptor, json: &[u8], depth: usize) -> Result<Bytes, Box<dyn Error>> {
+fn transcode(descriptor: &MessageDescriptor, json: &[u8], depth: usize) -> Result<Bytes, Box<dyn Error>> {
     if depth <= SHALLOW_MAX {
-        return framed(&dynamic_request(kind, serde_json::Deserializer::from_slice(json))?);
+        return framed(&dynamic_request(descriptor, serde_json::Deserializer::from_slice(json))?);
     }
     // On an error, `from_slice` would scan the input for the line number once per level.
-    let message = dynamic_request(kind, serde_json::Deserializer::from_reader(json))?;
-    match kind.full_name() {
+    let message = dynamic_request(descriptor, serde_json::Deserializer::from_reader(json))?;
+    match descriptor.full_name() {
         "etcdserverpb.TxnRequest" => framed(&typed_txn(message)?),
         _ => framed(&message),
     }
 }
 
 fn dynamic_request<'a>(
-    kind: &MessageDescriptor,
+    descriptor: &MessageDescriptor,
     mut parser: serde_json::Deserializer<impl serde_json::de::Read<'a>>,
 ) -> serde_json::Result<DynamicMessage> {
     parser.disable_recursion_limit();
     let lenient = DeserializeOptions::new().deny_unknown_fields(false);
-    let message = DynamicMessage::deserialize_with_options(kind.clone(), &mut parser, &lenient)?;
+    let message = DynamicMessage::deserialize_with_options(descriptor.clone(), &mut parser, &lenient)?;
     parser.end().map(|()| message)
 }
 
@@ -89,7 +89,7 @@ fn typed_txn(mut txn: DynamicMessage) -> Result<pb::TxnRequest, prost::DecodeErr
 fn framed(message: &(impl prost::Message + 'static)) -> Result<Bytes, Box<dyn Error>> {
     let length = message.encoded_len();
     let prefix = u32::try_from(length).map_err(|_| format!("message of {length} bytes is too large to encode"))?;
-    let mut out = BytesMut::with_capacity(length + crate::messages::PREFIX);
+    let mut out = BytesMut::with_capacity(length + crate::messages::PREFIX_LEN);
     out.put_u8(0);
     out.put_u32(prefix);
     api::wire::encode(message, &mut out);
@@ -123,27 +123,27 @@ fn shape(json: &[u8]) -> Shape {
 }
 
 /// Decodes a response. Transactions can nest more deeply than prost allows, so they are converted one level at a time.
-fn dynamic_response(kind: &MessageDescriptor, message: &[u8]) -> Result<DynamicMessage, Box<dyn Error>> {
-    match kind.full_name() {
-        "etcdserverpb.TxnResponse" => Ok(dynamic_txn(kind, api::wire::decode(message)?)?),
-        _ => Ok(DynamicMessage::decode(kind.clone(), message)?),
+fn dynamic_response(descriptor: &MessageDescriptor, message: &[u8]) -> Result<DynamicMessage, Box<dyn Error>> {
+    match descriptor.full_name() {
+        "etcdserverpb.TxnResponse" => Ok(dynamic_txn(descriptor, api::wire::decode(message)?)?),
+        _ => Ok(DynamicMessage::decode(descriptor.clone(), message)?),
     }
 }
 
-fn dynamic_txn(kind: &MessageDescriptor, mut txn: pb::TxnResponse) -> Result<DynamicMessage, prost::DecodeError> {
-    let op_kind = POOL.get_message_by_name("etcdserverpb.ResponseOp").expect("proto/ defines ResponseOp");
+fn dynamic_txn(descriptor: &MessageDescriptor, mut txn: pb::TxnResponse) -> Result<DynamicMessage, prost::DecodeError> {
+    let op_descriptor = POOL.get_message_by_name("etcdserverpb.ResponseOp").expect("proto/ defines ResponseOp");
     let ops = std::mem::take(&mut txn.responses).into_iter().map(|op| {
-        let mut dynamic = DynamicMessage::new(op_kind.clone());
+        let mut dynamic = DynamicMessage::new(op_descriptor.clone());
         match op.response {
             Some(pb::response_op::Response::ResponseTxn(nested)) => {
-                dynamic.set_field_by_name("response_txn", Value::Message(dynamic_txn(kind, nested)?));
+                dynamic.set_field_by_name("response_txn", Value::Message(dynamic_txn(descriptor, nested)?));
             }
             response => dynamic.transcode_from(&pb::ResponseOp { response })?,
         }
         Ok(Value::Message(dynamic))
     });
     let ops = ops.collect::<Result<_, prost::DecodeError>>()?;
-    let mut dynamic = DynamicMessage::new(kind.clone());
+    let mut dynamic = DynamicMessage::new(descriptor.clone());
     dynamic.transcode_from(&txn)?;
     dynamic.set_field_by_name("responses", Value::List(ops));
     Ok(dynamic)
@@ -153,8 +153,8 @@ fn dynamic_txn(kind: &MessageDescriptor, mut txn: pb::TxnResponse) -> Result<Dyn
 ///
 /// # Errors
 /// Fails if `message` does not match `descriptor`, which cannot happen for the server's own responses.
-pub(crate) fn encode_answer(kind: &MessageDescriptor, message: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
-    let message = dynamic_response(kind, message).map_err(|e| e.to_string())?;
+pub(crate) fn encode_response(descriptor: &MessageDescriptor, message: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
+    let message = dynamic_response(descriptor, message).map_err(|e| e.to_string())?;
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
         .skip_default_fields(true)
@@ -167,21 +167,21 @@ pub(crate) fn encode_answer(kind: &MessageDescriptor, message: &[u8], out: &mut 
 /// Escapes `<`, `>`, `&`, U+2028 and U+2029 so that a browser cannot interpret the JSON as markup. Go's encoding/json, which grpc-gateway uses for streams, does the same.
 pub(crate) fn escape_html(json: Vec<u8>) -> Vec<u8> {
     let separator =
-        |at: usize| json[at..].starts_with("\u{2028}".as_bytes()) || json[at..].starts_with("\u{2029}".as_bytes());
-    let marked = |byte: u8| matches!(byte, b'<' | b'>' | b'&');
-    if !json.iter().any(|byte| marked(*byte) || *byte == 0xe2) {
+        |pos: usize| json[pos..].starts_with("\u{2028}".as_bytes()) || json[pos..].starts_with("\u{2029}".as_bytes());
+    let is_markup = |byte: u8| matches!(byte, b'<' | b'>' | b'&');
+    if !json.iter().any(|byte| is_markup(*byte) || *byte == 0xe2) {
         return json;
     }
     let mut out = Vec::with_capacity(json.len() + 16);
-    let mut at = 0;
-    while let Some(byte) = json.get(at) {
-        at += match byte {
-            byte if marked(*byte) => {
+    let mut pos = 0;
+    while let Some(byte) = json.get(pos) {
+        pos += match byte {
+            byte if is_markup(*byte) => {
                 out.extend_from_slice(format!("\\u{byte:04x}").as_bytes());
                 1
             }
-            0xe2 if separator(at) => {
-                let last = if json[at + 2] == 0xa8 { b'8' } else { b'9' };
+            0xe2 if separator(pos) => {
+                let last = if json[pos + 2] == 0xa8 { b'8' } else { b'9' };
                 out.extend_from_slice(b"\\u202");
                 out.push(last);
                 3
@@ -201,7 +201,7 @@ mod tests {
     use prost::Message as _;
 
     fn request(path: &str, json: &str) -> Result<Bytes, String> {
-        decode_request(&messages_of(path).expect("the method exists").0, json.as_bytes()).map(|framed| framed.slice(5..))
+        decode_request(&method_descriptors(path).expect("the method exists").0, json.as_bytes()).map(|framed| framed.slice(5..))
     }
 
     fn range(json: &str) -> pb::RangeRequest {
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_read_in_every_spelling() {
+    fn requests_accept_all_protojson_forms() {
         let expected = pb::RangeRequest {
             key: vec![0xfb, 0xff].into(),
             range_end: "a".into(),
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn only_bytes_and_integers_are_respelled() {
+    fn only_bytes_and_integers_are_normalized() {
         let put = |key| format!(r#"{{"request_put":{{"key":"{key}","lease":"7.0"}}}}"#);
         let txn = |a, b| request("/etcdserverpb.KV/Txn", &format!(r#"{{"success":[{},{}]}}"#, put(a), put(b))).unwrap();
         assert_eq!(txn(r"Zm9v\n", r"YmFy\n"), txn("Zm9v", "YmFy"));
@@ -246,10 +246,10 @@ mod tests {
     }
 
     #[test]
-    fn answers_have_etcds_names_texts_for_64_bits_and_nothing_unset() {
-        let answer = |path: &str, message: &[u8]| {
+    fn responses_use_proto_names_quote_int64_and_omit_defaults() {
+        let to_json = |path: &str, message: &[u8]| {
             let mut out = Vec::new();
-            encode_answer(&messages_of(path).expect("the method exists").1, message, &mut out).expect("the message is valid");
+            encode_response(&method_descriptors(path).expect("the method exists").1, message, &mut out).expect("the message is valid");
             String::from_utf8(out).expect("JSON is valid UTF-8")
         };
         let member = pb::Member {
@@ -260,7 +260,7 @@ mod tests {
             is_learner: true,
         };
         let list = pb::MemberListResponse { header: Some(pb::ResponseHeader::default()), members: vec![member] };
-        let json = answer("/etcdserverpb.Cluster/MemberList", &list.encode_to_vec());
+        let json = to_json("/etcdserverpb.Cluster/MemberList", &list.encode_to_vec());
         assert_eq!(
             json,
             r#"{"header":{},"members":[{"ID":"18446744073709551615","name":"a<b","peerURLs":["http://x"],"isLearner":true}]}"#
@@ -268,7 +268,7 @@ mod tests {
         assert!(String::from_utf8(escape_html(json.into_bytes())).unwrap().contains(r"a\u003cb"));
         let hash = pb::HashKvResponse { hash: 7, compact_revision: -1, ..Default::default() };
         assert_eq!(
-            answer("/etcdserverpb.Maintenance/HashKV", &hash.encode_to_vec()),
+            to_json("/etcdserverpb.Maintenance/HashKV", &hash.encode_to_vec()),
             r#"{"hash":7,"compact_revision":"-1"}"#
         );
     }
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn separators_of_lines_are_escaped_in_streams() {
+    fn unicode_line_separators_are_escaped() {
         let text = "\"\u{2028}\u{2029}\u{2027}&\"".to_owned();
         let escaped = String::from_utf8(escape_html(text.into_bytes())).unwrap();
         assert_eq!(escaped, "\"\\u2028\\u2029\u{2027}\\u0026\"");

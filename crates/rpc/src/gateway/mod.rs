@@ -7,27 +7,27 @@
 //!
 //! Go etcd's gateway connects to its own gRPC server. This one dispatches the call directly, with the same metadata.
 
-mod answer;
+mod response;
 mod error;
 mod json;
 mod routes;
 mod source;
-mod spelling;
+mod normalize;
 mod values;
 mod websocket;
 
-pub(crate) use answer::elsewhere;
-pub(crate) use json::{decode_request, encode_answer, messages_of};
-pub(crate) use source::{Requests, Source};
+pub(crate) use response::run_blocking;
+pub(crate) use json::{decode_request, encode_response, method_descriptors};
+pub(crate) use source::{RequestBody, Source};
 pub(crate) use websocket::{is_upgrade, upgrade};
 
-use crate::answers::Body;
-use crate::backend::Member;
+use crate::response_body::Body;
+use crate::member_api::MemberApi;
 use crate::budget::{claimed, guarded};
-use crate::dispatch::{self, Port, Visitor};
+use crate::dispatch::{self, ServerState, ConnectionInfo};
 use crate::methods::Kind;
 use bytes::Bytes;
-use error::{no_route, refused};
+use error::{no_route, error_response};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use prost_reflect::MessageDescriptor;
@@ -35,74 +35,74 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
 pub(crate) use values::Scanner;
-use values::Values;
+use values::ValueReader;
 
 /// Number of stream requests that are decoded ahead of the call.
-const AHEAD: usize = 1;
+const READ_AHEAD: usize = 1;
 /// Prefix of the HTTP headers that are forwarded as gRPC metadata.
-const METADATA: &str = "grpc-metadata-";
+const METADATA_PREFIX: &str = "grpc-metadata-";
 
 /// A request to the gateway, without its body.
-pub(crate) struct Asked {
+pub(crate) struct GatewayRequest {
     pub method: Method,
     /// The percent-decoded request path.
     pub path: String,
     pub headers: HeaderMap,
     /// The connection, without its TLS identity: a client certificate does not authenticate a gateway request.
-    pub visitor: Visitor,
+    pub conn: ConnectionInfo,
 }
 
 /// Serves a gateway request whose JSON body is read from `source`.
-pub(crate) async fn serve<M: Member>(port: Arc<Port<M>>, asked: Asked, mut source: Source) -> Response<Body> {
-    let Some(path) = routes::method_of(&asked.path) else {
-        source.spend().await;
+pub(crate) async fn serve<M: MemberApi>(server: Arc<ServerState<M>>, request: GatewayRequest, mut source: Source) -> Response<Body> {
+    let Some(path) = routes::method_of(&request.path) else {
+        source.drain().await;
         return no_route(StatusCode::NOT_FOUND, Code::NotFound, "Not Found");
     };
-    let method = match overridden(&asked) {
+    let method = match method_override(&request) {
         Some(method) => {
             // grpc-gateway parses the form at this point, which consumes the body.
-            source = Source::pieces([]);
+            source = Source::from_chunks([]);
             method
         }
-        None => asked.method.clone(),
+        None => request.method.clone(),
     };
     if method != Method::POST {
-        source.spend().await;
+        source.drain().await;
         return no_route(StatusCode::NOT_IMPLEMENTED, Code::Unimplemented, "Method Not Allowed");
     }
-    let known = json::messages_of(path).zip(dispatch::find::<M>(path).ok());
+    let known = json::method_descriptors(path).zip(dispatch::find::<M>(path).ok());
     let Some(((input, output), method)) = known else {
-        source.spend().await;
+        source.drain().await;
         return no_route(StatusCode::NOT_FOUND, Code::NotFound, "Not Found");
     };
-    let head = match head_of(path, &asked.headers) {
+    let head = match grpc_request_head(path, &request.headers) {
         Ok(head) => head,
-        Err(why) => {
-            source.spend().await;
-            return refused(&why);
+        Err(err) => {
+            source.drain().await;
+            return error_response(&err);
         }
     };
-    let limit = memory_limit(port.limits.max_message());
-    let mut values = Values::new(&asked.visitor.owner, source, limit);
+    let limit = memory_limit(server.limits.max_message());
+    let mut values = ValueReader::new(&request.conn.owner, source, limit);
     let requests = match &method.kind {
-        Kind::Both(_) => {
-            let (out, requests) = mpsc::channel(AHEAD);
-            tokio::spawn(pass_on(values, input, out));
-            Requests::Many(requests)
+        Kind::BidiStreaming(_) => {
+            let (out, requests) = mpsc::channel(READ_AHEAD);
+            tokio::spawn(forward_requests(values, input, out));
+            RequestBody::Many(requests)
         }
-        Kind::Asked(_) | Kind::Served(_) | Kind::Many(_) => match first(&mut values, input).await {
-            Ok(message) => Requests::One(Some(message)),
-            Err(why) => return refused(&why),
+        Kind::Unary(_) | Kind::UnaryService(_) | Kind::ServerStreaming(_) => match read_single_request(&mut values, input).await {
+            Ok(message) => RequestBody::One(Some(message)),
+            Err(err) => return error_response(&err),
         },
     };
-    let call = dispatch::grpc(&port, &asked.visitor, head, |()| requests);
+    let call = dispatch::grpc(&server, &request.conn, head, |()| requests);
     let response = match call.await {
         Ok(response) => response,
         Err(never) => match never {},
     };
     match method.kind.is_stream() {
-        true => answer::stream(&asked.visitor.owner, output, response).await,
-        false => answer::unary(&asked.visitor.owner, output, response).await,
+        true => response::stream(&request.conn.owner, output, response).await,
+        false => response::unary(&request.conn.owner, output, response).await,
     }
 }
 
@@ -114,30 +114,30 @@ fn memory_limit(max_message: usize) -> usize {
 }
 
 /// Returns the method from `X-HTTP-Method-Override`. As in grpc-gateway, the header only applies to a form POST.
-fn overridden(asked: &Asked) -> Option<Method> {
-    let form = asked.headers.get(CONTENT_TYPE).is_some_and(|v| v == "application/x-www-form-urlencoded");
-    let named = asked.headers.get("x-http-method-override").filter(|v| !v.is_empty())?;
-    let method = || Method::from_bytes(named.to_str().ok()?.to_ascii_uppercase().as_bytes()).ok();
-    (form && asked.method == Method::POST).then(method).flatten()
+fn method_override(request: &GatewayRequest) -> Option<Method> {
+    let form = request.headers.get(CONTENT_TYPE).is_some_and(|v| v == "application/x-www-form-urlencoded");
+    let header = request.headers.get("x-http-method-override").filter(|v| !v.is_empty())?;
+    let method = || Method::from_bytes(header.to_str().ok()?.to_ascii_uppercase().as_bytes()).ok();
+    (form && request.method == Method::POST).then(method).flatten()
 }
 
 /// Reads and converts the only request of a unary or server-streaming call. An empty body is an empty message.
-async fn first(values: &mut Values, kind: MessageDescriptor) -> Result<Bytes, Status> {
+async fn read_single_request(values: &mut ValueReader, descriptor: MessageDescriptor) -> Result<Bytes, Status> {
     let value = values.next().await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
     // The conversion continues on another thread if the client cancels, so the claim goes with the value.
-    let message = decoded(kind, guarded(value, values.release())).await;
+    let message = decode_json(descriptor, guarded(value, values.release())).await;
     message.map_err(Status::invalid_argument)
 }
 
-async fn decoded(kind: MessageDescriptor, value: Bytes) -> Result<Bytes, String> {
-    match value.len() > answer::HERE_MAX {
-        true => answer::elsewhere(move || decode_request(&kind, &value)).await,
-        false => decode_request(&kind, &value),
+async fn decode_json(descriptor: MessageDescriptor, value: Bytes) -> Result<Bytes, String> {
+    match value.len() > response::INLINE_MAX {
+        true => response::run_blocking(move || decode_request(&descriptor, &value)).await,
+        false => decode_request(&descriptor, &value),
     }
 }
 
 /// Forwards the requests of a stream until the input or the call ends. As in grpc-gateway, invalid JSON silently ends the input while responses continue. Exceeding a memory limit fails the call, because valid requests would otherwise be lost silently.
-async fn pass_on(mut values: Values, kind: MessageDescriptor, out: mpsc::Sender<Result<Bytes, Status>>) {
+async fn forward_requests(mut values: ValueReader, descriptor: MessageDescriptor, out: mpsc::Sender<Result<Bytes, Status>>) {
     loop {
         let value = tokio::select! {
             value = values.next() => value,
@@ -146,9 +146,9 @@ async fn pass_on(mut values: Values, kind: MessageDescriptor, out: mpsc::Sender<
         let value = match value {
             Ok(Some(value)) => value,
             Ok(None) => return,
-            Err(why) => return drop(out.send(Err(why)).await),
+            Err(err) => return drop(out.send(Err(err)).await),
         };
-        let Ok(message) = decoded(kind.clone(), value).await else { return };
+        let Ok(message) = decode_json(descriptor.clone(), value).await else { return };
         if out.send(claimed(values.owner(), message)).await.is_err() {
             return;
         }
@@ -156,30 +156,30 @@ async fn pass_on(mut values: Values, kind: MessageDescriptor, out: mpsc::Sender<
 }
 
 /// Builds the gRPC request head, copying the HTTP headers that etcd recognizes as metadata.
-fn head_of(path: &'static str, headers: &HeaderMap) -> Result<Request<()>, Status> {
+fn grpc_request_head(path: &'static str, headers: &HeaderMap) -> Result<Request<()>, Status> {
     let mut head = Request::new(());
     *head.method_mut() = Method::POST;
     *head.uri_mut() = http::Uri::from_static(path);
     *head.version_mut() = http::Version::HTTP_2;
-    let fields = head.headers_mut();
-    fields.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    let metadata = head.headers_mut();
+    metadata.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     if let Some(token) = headers.get(AUTHORIZATION) {
-        fields.append(AUTHORIZATION, token.clone());
+        metadata.append(AUTHORIZATION, token.clone());
     }
     for (name, value) in headers {
         let known = |name: &&str| {
             ["token", "authorization", "hasleader", "client-api-version", "traceparent", "tracestate"].contains(name)
         };
-        let name = name.as_str().strip_prefix(METADATA).filter(known);
+        let name = name.as_str().strip_prefix(METADATA_PREFIX).filter(known);
         if let Some(name) = name.and_then(|name| HeaderName::from_bytes(name.as_bytes()).ok()) {
-            fields.append(name, value.clone());
+            metadata.append(name, value.clone());
         }
     }
     if let Some(timeout) = headers.get("grpc-timeout") {
-        let known = dispatch::deadline(Some(timeout));
+        let known = dispatch::parse_grpc_timeout(Some(timeout));
         let text = || format!("invalid grpc-timeout: {}", String::from_utf8_lossy(timeout.as_bytes()));
         known.map_err(|_| Status::invalid_argument(text()))?;
-        fields.insert("grpc-timeout", timeout.clone());
+        metadata.insert("grpc-timeout", timeout.clone());
     }
     Ok(head)
 }

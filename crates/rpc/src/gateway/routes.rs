@@ -57,8 +57,8 @@ const ROUTES: &[(&str, &str)] = &[
 
 /// Returns the gRPC `/service/method` for an HTTP path such as `/v3/kv/range`.
 pub(crate) fn method_of(path: &str) -> Option<&'static str> {
-    let below = path.strip_prefix("/v3/")?;
-    ROUTES.iter().find(|(known, _)| *known == below).map(|(_, method)| *method)
+    let relative = path.strip_prefix("/v3/")?;
+    ROUTES.iter().find(|(known, _)| *known == relative).map(|(_, method)| *method)
 }
 
 #[cfg(test)]
@@ -66,10 +66,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_route_leads_to_a_method_with_messages() {
+    fn every_route_maps_to_a_known_method() {
         for (path, method) in ROUTES {
             assert_eq!(method_of(&format!("/v3/{path}")), Some(*method));
-            assert!(super::super::json::messages_of(method).is_some(), "{method}");
+            assert!(super::super::json::method_descriptors(method).is_some(), "{method}");
         }
         for unknown in ["/v3/", "/v3/kv", "/v3/kv/range/", "/v2/kv/range", "/v3/kv/rangestream"] {
             assert_eq!(method_of(unknown), None, "{unknown}");

@@ -9,9 +9,9 @@ use bytes::{Bytes, BytesMut};
 use tonic::Status;
 
 /// Reads consecutive JSON values from a request body.
-pub(crate) struct Values {
+pub(crate) struct ValueReader {
     source: Source,
-    held: BytesMut,
+    buffer: BytesMut,
     claim: Claim,
     scanner: Scanner,
     /// Bytes of memory needed to convert the scanned part of the current value.
@@ -21,11 +21,11 @@ pub(crate) struct Values {
     ended: bool,
 }
 
-impl Values {
-    pub fn new(owner: &Owner, source: Source, limit: usize) -> Values {
-        Values {
+impl ValueReader {
+    pub fn new(owner: &Owner, source: Source, limit: usize) -> ValueReader {
+        ValueReader {
             source,
-            held: BytesMut::new(),
+            buffer: BytesMut::new(),
             claim: Claim::new(owner),
             scanner: Scanner::default(),
             footprint: 0,
@@ -46,10 +46,10 @@ impl Values {
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         self.claim.renew();
         loop {
-            self.claim.hold(self.held.len())?;
-            let start = self.scanner.at;
-            let end = self.scanner.scan(&self.held);
-            self.footprint += json_footprint(&self.held[start..self.scanner.at]);
+            self.claim.hold(self.buffer.len())?;
+            let start = self.scanner.pos;
+            let end = self.scanner.scan(&self.buffer);
+            self.footprint += json_footprint(&self.buffer[start..self.scanner.pos]);
             if self.footprint > self.limit {
                 let limit = self.limit;
                 let text =
@@ -61,17 +61,17 @@ impl Values {
                 return self.take(end).map(Some);
             }
             if self.ended {
-                let rest = self.take(self.held.len())?;
+                let rest = self.take(self.buffer.len())?;
                 self.scanner = Scanner::default();
                 return Ok(Some(rest).filter(|rest| !rest.iter().all(u8::is_ascii_whitespace)));
             }
-            let piece = tokio::select! {
+            let chunk = tokio::select! {
                 biased;
-                piece = self.source.next() => piece,
-                why = std::future::poll_fn(|cx| self.claim.poll_overdue(cx)) => return Err(why),
+                chunk = self.source.next() => chunk,
+                err = std::future::poll_fn(|cx| self.claim.poll_overdue(cx)) => return Err(err),
             };
-            match piece {
-                Some(piece) => self.held.extend_from_slice(&piece),
+            match chunk {
+                Some(chunk) => self.buffer.extend_from_slice(&chunk),
                 None => self.ended = true,
             }
         }
@@ -79,17 +79,17 @@ impl Values {
 
     /// Frees the buffer when no more values are wanted, and returns the claim of the last value. The body is left unread.
     pub fn release(&mut self) -> Claim {
-        self.held = BytesMut::new();
+        self.buffer = BytesMut::new();
         self.claim.take()
     }
 
     /// Takes the first `n` bytes and claims the memory needed to convert them. A short remainder is copied, because it would
     /// keep the whole buffer alive.
     fn take(&mut self, n: usize) -> Result<Bytes, Status> {
-        self.claim.hold(std::mem::take(&mut self.footprint) + (self.held.len() - n))?;
-        let value = self.held.split_to(n).freeze();
-        if self.held.len() < n {
-            self.held = BytesMut::from(&self.held[..]);
+        self.claim.hold(std::mem::take(&mut self.footprint) + (self.buffer.len() - n))?;
+        let value = self.buffer.split_to(n).freeze();
+        if self.buffer.len() < n {
+            self.buffer = BytesMut::from(&self.buffer[..]);
         }
         Ok(value)
     }
@@ -99,22 +99,22 @@ impl Values {
 #[derive(Debug, Default)]
 pub(crate) struct Scanner {
     /// Number of bytes scanned so far.
-    at: usize,
-    within: Within,
+    pos: usize,
+    state: ScanState,
     /// Number of unclosed brackets and braces.
     depth: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Within {
+enum ScanState {
     /// Before the first byte of the value.
     #[default]
-    Nothing,
+    Start,
     /// Inside a top-level number or literal such as `null`.
-    Word,
+    Literal,
     /// Inside an object or array, but not in a string.
-    Brackets,
-    Text,
+    Container,
+    String,
     /// After a backslash in a string.
     Escape,
 }
@@ -122,13 +122,13 @@ enum Within {
 impl Scanner {
     /// Resumes scanning, and returns the end offset of the value once it is complete. `bytes` must start with the input of the previous call.
     pub fn scan(&mut self, bytes: &[u8]) -> Option<usize> {
-        while let Some(byte) = bytes.get(self.at) {
-            if self.within == Within::Word && !is_of_a_word(*byte) {
-                return Some(self.at);
+        while let Some(byte) = bytes.get(self.pos) {
+            if self.state == ScanState::Literal && !is_literal_byte(*byte) {
+                return Some(self.pos);
             }
-            self.at += 1;
+            self.pos += 1;
             if self.step(*byte) {
-                return Some(self.at);
+                return Some(self.pos);
             }
         }
         None
@@ -136,35 +136,35 @@ impl Scanner {
 
     /// Consumes `byte` and returns whether it ends the value.
     fn step(&mut self, byte: u8) -> bool {
-        self.within = match (self.within, byte) {
-            (Within::Escape, _) => Within::Text,
-            (Within::Text, b'\\') => Within::Escape,
-            (Within::Text, b'"') if self.depth == 0 => return true,
-            (Within::Text, b'"') => Within::Brackets,
-            (Within::Text, _) => Within::Text,
-            (_, b'"') => Within::Text,
+        self.state = match (self.state, byte) {
+            (ScanState::Escape, _) => ScanState::String,
+            (ScanState::String, b'\\') => ScanState::Escape,
+            (ScanState::String, b'"') if self.depth == 0 => return true,
+            (ScanState::String, b'"') => ScanState::Container,
+            (ScanState::String, _) => ScanState::String,
+            (_, b'"') => ScanState::String,
             (_, b'{' | b'[') => {
                 self.depth += 1;
-                Within::Brackets
+                ScanState::Container
             }
             (_, b'}' | b']') => {
                 self.depth = self.depth.saturating_sub(1);
                 if self.depth == 0 {
                     return true;
                 }
-                Within::Brackets
+                ScanState::Container
             }
-            (Within::Nothing, byte) if byte.is_ascii_whitespace() => Within::Nothing,
+            (ScanState::Start, byte) if byte.is_ascii_whitespace() => ScanState::Start,
             // Return a byte that cannot start a value on its own, so that the parser rejects it.
-            (Within::Nothing, byte) if !is_of_a_word(byte) => return true,
-            (Within::Nothing | Within::Word, _) => Within::Word,
-            (Within::Brackets, _) => Within::Brackets,
+            (ScanState::Start, byte) if !is_literal_byte(byte) => return true,
+            (ScanState::Start | ScanState::Literal, _) => ScanState::Literal,
+            (ScanState::Container, _) => ScanState::Container,
         };
         false
     }
 }
 
-fn is_of_a_word(byte: u8) -> bool {
+fn is_literal_byte(byte: u8) -> bool {
     !byte.is_ascii_whitespace() && !b"{}[]\",:".contains(&byte)
 }
 
@@ -172,33 +172,33 @@ fn is_of_a_word(byte: u8) -> bool {
 mod tests {
     use super::*;
 
-    async fn all(body: &[u8], piece: usize, limit: usize) -> Result<Vec<String>, Status> {
+    async fn read_all(body: &[u8], chunk_len: usize, limit: usize) -> Result<Vec<String>, Status> {
         let mut values =
-            Values::new(&Owner::default(), Source::pieces(body.chunks(piece).map(Bytes::copy_from_slice)), limit);
-        let mut all = Vec::new();
+            ValueReader::new(&Owner::default(), Source::from_chunks(body.chunks(chunk_len).map(Bytes::copy_from_slice)), limit);
+        let mut collected = Vec::new();
         while let Some(value) = values.next().await? {
-            all.push(String::from_utf8_lossy(value.trim_ascii()).into_owned());
+            collected.push(String::from_utf8_lossy(value.trim_ascii()).into_owned());
         }
-        Ok(all)
+        Ok(collected)
     }
 
     #[tokio::test]
-    async fn values_are_found_however_the_bytes_are_cut() {
+    async fn values_are_found_at_any_chunk_size() {
         let body = br#" {"a":"}\"]{"} {} [1,{"b":[]}]"x\\" 12 null{"c":1}{"cut":"#;
         let expected =
             [r#"{"a":"}\"]{"}"#, "{}", r#"[1,{"b":[]}]"#, r#""x\\""#, "12", "null", r#"{"c":1}"#, r#"{"cut":"#];
-        for piece in 1..=body.len() {
-            assert_eq!(all(body, piece, 10_000).await.unwrap(), expected, "chunk size {piece}");
+        for chunk_len in 1..=body.len() {
+            assert_eq!(read_all(body, chunk_len, 10_000).await.unwrap(), expected, "chunk size {chunk_len}");
         }
-        assert_eq!(all(b" \r\n\t ", 1, 1000).await.unwrap(), [""; 0]);
-        assert_eq!(all(b"},{", 3, 10_000).await.unwrap(), ["}", ",", "{"]);
+        assert_eq!(read_all(b" \r\n\t ", 1, 1000).await.unwrap(), [""; 0]);
+        assert_eq!(read_all(b"},{", 3, 10_000).await.unwrap(), ["}", ",", "{"]);
     }
 
     #[tokio::test]
-    async fn a_value_is_not_gathered_without_end() {
+    async fn unterminated_value_hits_memory_limit() {
         for byte in [b'[', b' '] {
-            let why = all(&[byte; 5000], 100, 1000).await.unwrap_err();
-            assert!(why.message().contains("needs more than 1000 bytes of memory"), "{why}");
+            let err = read_all(&[byte; 5000], 100, 1000).await.unwrap_err();
+            assert!(err.message().contains("needs more than 1000 bytes of memory"), "{err}");
         }
     }
 }

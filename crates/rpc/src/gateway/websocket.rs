@@ -1,10 +1,10 @@
 //! Serves the gateway over a websocket, for browsers that cannot stream request bodies. Each client message is a part of the request body, and each response line is sent as a text message. Errors are also sent as messages, because there is no HTTP status.
 
-use super::{Asked, Source};
-use crate::answers::Body;
-use crate::backend::Member;
+use super::{GatewayRequest, Source};
+use crate::response_body::Body;
+use crate::member_api::MemberApi;
 use crate::budget::{CONNECTIONS, Claim, claimed};
-use crate::dispatch::{Port, Visitor};
+use crate::dispatch::{ServerState, ConnectionInfo};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::SinkExt as _;
@@ -31,7 +31,7 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 /// The GUID used to compute `Sec-WebSocket-Accept` (RFC 6455, section 1.3).
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// Number of websocket messages buffered in each direction.
-const AHEAD: usize = 4;
+const CHANNEL_CAPACITY: usize = 4;
 
 /// Maximum size of a websocket message, as a multiple of the largest gRPC message. Escaped base64 needs 8. There has to
 /// be a limit because tungstenite allocates a frame's announced length before its payload arrives.
@@ -76,10 +76,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Buffered<S> {
 
 /// Returns whether the headers request an upgrade to a websocket.
 pub(crate) fn is_upgrade(headers: &HeaderMap) -> bool {
-    has_word(headers, &CONNECTION, "upgrade") && has_word(headers, &UPGRADE, "websocket")
+    has_token(headers, &CONNECTION, "upgrade") && has_token(headers, &UPGRADE, "websocket")
 }
 
-fn has_word(headers: &HeaderMap, name: &http::HeaderName, word: &str) -> bool {
+fn has_token(headers: &HeaderMap, name: &http::HeaderName, word: &str) -> bool {
     let texts = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
     texts.flat_map(|text| text.split(',')).any(|given| given.trim().eq_ignore_ascii_case(word))
 }
@@ -88,55 +88,55 @@ fn has_word(headers: &HeaderMap, name: &http::HeaderName, word: &str) -> bool {
 ///
 /// # Errors
 /// Returns an HTTP status if the handshake violates RFC 6455, section 4.2.1.
-pub(crate) fn upgrade<M: Member>(
-    port: Arc<Port<M>>,
+pub(crate) fn upgrade<M: MemberApi>(
+    server: Arc<ServerState<M>>,
     mut request: Request<Incoming>,
     path: String,
-    visitor: Visitor,
+    conn: ConnectionInfo,
 ) -> Result<Response<Body>, StatusCode> {
     let headers = request.headers();
     if request.method() != Method::GET {
         return Err(StatusCode::METHOD_NOT_ALLOWED);
     }
-    if !has_word(headers, &SEC_WEBSOCKET_VERSION, "13") {
+    if !has_token(headers, &SEC_WEBSOCKET_VERSION, "13") {
         return Err(StatusCode::BAD_REQUEST);
     }
     let key = headers.get(SEC_WEBSOCKET_KEY).filter(|key| STANDARD.decode(key).is_ok_and(|key| key.len() == 16));
     let Some(key) = key else { return Err(StatusCode::BAD_REQUEST) };
     let accept = STANDARD.encode(Sha1::new().chain_update(key).chain_update(GUID).finalize());
-    let bearer = has_word(headers, &SEC_WEBSOCKET_PROTOCOL, "bearer");
-    let asked = Asked { method: Method::POST, path, headers: credentials(headers), visitor };
+    let bearer = has_token(headers, &SEC_WEBSOCKET_PROTOCOL, "bearer");
+    let gateway_request = GatewayRequest { method: Method::POST, path, headers: credentials(headers), conn };
     let connection = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
         let Ok(connection) = connection.await else { return };
-        let limit = port.limits.max_message().saturating_mul(MESSAGE_FACTOR);
+        let limit = server.limits.max_message().saturating_mul(MESSAGE_FACTOR);
         let settings = WebSocketConfig::default().max_message_size(Some(limit)).max_frame_size(Some(limit));
         let stream = Buffered {
             stream: TokioIo::new(connection),
             unparsed: 0,
             peak: 0,
-            claim: Claim::new(&asked.visitor.owner),
+            claim: Claim::new(&gateway_request.conn.owner),
         };
         let socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(settings)).await;
-        talk(port, asked, socket).await;
+        serve_socket(server, gateway_request, socket).await;
     });
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let fields = response.headers_mut();
-    fields.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    fields.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    let response_headers = response.headers_mut();
+    response_headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    response_headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     if let Ok(accept) = HeaderValue::from_str(&accept) {
-        fields.insert(SEC_WEBSOCKET_ACCEPT, accept);
+        response_headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
     }
     if bearer {
-        fields.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
+        response_headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
     Ok(response)
 }
 
 /// Builds an `Authorization` header from the token in the subprotocol or a cookie, because browsers cannot set headers on a websocket.
 fn credentials(headers: &HeaderMap) -> HeaderMap {
-    let mut given = HeaderMap::new();
+    let mut forwarded = HeaderMap::new();
     let protocol = headers.get(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.to_str().ok());
     let token = protocol.and_then(|text| text.split_once(',')).filter(|(word, _)| word.trim() == "Bearer");
     let cookies = headers.get_all(COOKIE).into_iter().filter_map(|value| value.to_str().ok());
@@ -146,47 +146,47 @@ fn credentials(headers: &HeaderMap) -> HeaderMap {
         None => cookies.find(|(name, _)| *name == "token").map(|(_, token)| token),
     };
     if let Some(value) = token.and_then(|token| HeaderValue::from_str(&format!("Bearer {token}")).ok()) {
-        given.insert(AUTHORIZATION, value);
+        forwarded.insert(AUTHORIZATION, value);
     }
-    given
+    forwarded
 }
 
 /// Serves one call over `socket`. When either side finishes, the socket is dropped without a closing handshake, as in Go etcd.
-async fn talk<M: Member, S>(port: Arc<Port<M>>, asked: Asked, mut socket: WebSocketStream<Buffered<S>>)
+async fn serve_socket<M: MemberApi, S>(server: Arc<ServerState<M>>, gateway_request: GatewayRequest, mut socket: WebSocketStream<Buffered<S>>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (texts, source) = mpsc::channel(AHEAD);
-    let mut texts = Some(texts);
-    let owner = asked.visitor.owner.clone();
-    let mut stop = port.stop.clone();
-    let (lines, mut answer) = mpsc::channel(AHEAD);
+    let (requests, source) = mpsc::channel(CHANNEL_CAPACITY);
+    let mut requests = Some(requests);
+    let owner = gateway_request.conn.owner.clone();
+    let mut stop = server.stop.clone();
+    let (lines, mut responses) = mpsc::channel(CHANNEL_CAPACITY);
     let call =
-        tokio::spawn(async move { read_out(super::serve(port, asked, Source::Texts(source)).await, lines).await });
+        tokio::spawn(async move { forward_lines(super::serve(server, gateway_request, Source::WebSocket(source)).await, lines).await });
     loop {
-        let room = async {
-            match &texts {
-                Some(texts) => texts.reserve().await.is_ok(),
+        let capacity = async {
+            match &requests {
+                Some(requests) => requests.reserve().await.is_ok(),
                 // The call no longer reads requests, but keep reading the socket to detect a disconnect.
                 None => true,
             }
         };
         tokio::select! {
-            line = answer.recv() => {
+            line = responses.recv() => {
                 let Some(line) = line else { break };
                 if send(&mut socket, line).await.is_err() { break }
             }
-            said = hear(room, &mut socket) => match said {
-                Said::Text(mut text) => {
+            received = receive(capacity, &mut socket) => match received {
+                Received::Text(mut text) => {
                     text.push(b'\n');
                     let Ok(text) = claimed(&owner, text.into()) else { break };
                     // The channel cannot be full: this task waited for capacity and is the only sender.
-                    if let Some(texts) = &texts { drop(texts.try_send(text)) }
+                    if let Some(requests) = &requests { drop(requests.try_send(text)) }
                 }
-                Said::Nothing => {}
+                Received::Control => {}
                 // The call has stopped reading requests.
-                Said::Deaf => texts = None,
-                Said::Gone => break,
+                Received::InputClosed => requests = None,
+                Received::Disconnected => break,
             },
             () = async { drop(stop.wait_for(|stop| *stop).await) } => break,
         }
@@ -194,20 +194,20 @@ where
     call.abort();
 }
 
-enum Said {
+enum Received {
     Text(Vec<u8>),
-    Nothing,
-    Deaf,
-    Gone,
+    Control,
+    InputClosed,
+    Disconnected,
 }
 
 /// Waits for capacity in the request channel, then reads the next websocket message.
-async fn hear<S>(room: impl Future<Output = bool>, socket: &mut WebSocketStream<Buffered<S>>) -> Said
+async fn receive<S>(capacity: impl Future<Output = bool>, socket: &mut WebSocketStream<Buffered<S>>) -> Received
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    if !room.await {
-        return Said::Deaf;
+    if !capacity.await {
+        return Received::InputClosed;
     }
     let message = socket.next().await;
     if let Some(Ok(message)) = &message {
@@ -220,10 +220,10 @@ where
         };
     }
     match message {
-        Some(Ok(Message::Text(text))) => Said::Text(text.as_bytes().to_vec()),
-        Some(Ok(Message::Binary(bytes))) => Said::Text(bytes.to_vec()),
-        Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_))) => Said::Nothing,
-        Some(Ok(Message::Close(_)) | Err(_)) | None => Said::Gone,
+        Some(Ok(Message::Text(text))) => Received::Text(text.as_bytes().to_vec()),
+        Some(Ok(Message::Binary(bytes))) => Received::Text(bytes.to_vec()),
+        Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_))) => Received::Control,
+        Some(Ok(Message::Close(_)) | Err(_)) | None => Received::Disconnected,
     }
 }
 
@@ -236,22 +236,22 @@ where
 }
 
 /// Splits the response body into lines and sends them to `lines`.
-async fn read_out(response: Response<Body>, lines: mpsc::Sender<Vec<u8>>) {
+async fn forward_lines(response: Response<Body>, lines: mpsc::Sender<Vec<u8>>) {
     let mut body = response.into_body();
-    let mut held: Vec<u8> = Vec::new();
+    let mut buffer: Vec<u8> = Vec::new();
     while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
         let Ok(data) = frame.into_data() else { break };
-        held.extend_from_slice(&data);
-        while let Some(end) = held.iter().position(|byte| *byte == b'\n') {
-            let rest = held.split_off(end + 1);
-            let mut line = std::mem::replace(&mut held, rest);
+        buffer.extend_from_slice(&data);
+        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+            let rest = buffer.split_off(end + 1);
+            let mut line = std::mem::replace(&mut buffer, rest);
             line.pop();
             if lines.send(line).await.is_err() {
                 return;
             }
         }
     }
-    if !held.is_empty() {
-        drop(lines.send(held).await);
+    if !buffer.is_empty() {
+        drop(lines.send(buffer).await);
     }
 }

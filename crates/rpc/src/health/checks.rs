@@ -1,7 +1,7 @@
 //! The checks behind `/livez` and `/readyz`.
 
 use super::read;
-use crate::backend::Member;
+use crate::member_api::MemberApi;
 use crate::metrics;
 use api::pb::etcdserverpb::AlarmType;
 use std::fmt;
@@ -23,36 +23,36 @@ enum Kind {
     NonLearner,
 }
 
-const LOCAL: Check = Check { name: "serializable_read", kind: Kind::Read { serializable: true } };
+const SERIALIZABLE_READ: Check = Check { name: "serializable_read", kind: Kind::Read { serializable: true } };
 
 /// The checks of `/livez`. A member that fails them should be restarted.
-pub(crate) const LIVE: &[Check] = &[LOCAL];
+pub(crate) const LIVE: &[Check] = &[SERIALIZABLE_READ];
 /// The checks of `/readyz`. A member that fails them should not receive traffic. A NOSPACE alarm is not a failure, because the member still serves reads.
 pub(crate) const READY: &[Check] = &[
     Check { name: "data_corruption", kind: Kind::Corruption },
-    LOCAL,
+    SERIALIZABLE_READ,
     Check { name: "linearizable_read", kind: Kind::Read { serializable: false } },
     Check { name: "non_learner", kind: Kind::NonLearner },
 ];
 
 /// The name and result of a completed health check.
-pub(crate) struct Checked {
+pub(crate) struct CheckResult {
     name: &'static str,
-    pub outcome: Result<(), String>,
+    pub result: Result<(), String>,
 }
 
-impl fmt::Display for Checked {
+impl fmt::Display for CheckResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.outcome {
+        match &self.result {
             Ok(()) => writeln!(f, "[+]{} ok", self.name),
-            Err(why) => writeln!(f, "[-]{} failed: {why}", self.name),
+            Err(err) => writeln!(f, "[-]{} failed: {err}", self.name),
         }
     }
 }
 
 impl Check {
-    pub async fn run<M: Member>(&self, member: &M, of: &'static str) -> Checked {
-        let outcome = match self.kind {
+    pub async fn run<M: MemberApi>(&self, member: &M, endpoint: &'static str) -> CheckResult {
+        let result = match self.kind {
             Kind::Corruption => {
                 let corrupt = member.alarms().iter().any(|alarm| alarm.alarm == AlarmType::Corrupt as i32);
                 if corrupt { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }
@@ -61,9 +61,9 @@ impl Check {
             Kind::NonLearner if member.is_learner() => Err("not supported for learner".to_owned()),
             Kind::NonLearner => Ok(()),
         };
-        metrics::HEALTHCHECK.with(&[of, self.name], |gauge| gauge.set(i64::from(outcome.is_ok())));
-        let status = if outcome.is_ok() { "success" } else { "error" };
-        metrics::HEALTHCHECKS.with(&[of, self.name, status], metrics::Counter::inc);
-        Checked { name: self.name, outcome }
+        metrics::HEALTHCHECK.with(&[endpoint, self.name], |gauge| gauge.set(i64::from(result.is_ok())));
+        let status = if result.is_ok() { "success" } else { "error" };
+        metrics::HEALTHCHECKS.with(&[endpoint, self.name, status], metrics::Counter::inc);
+        CheckResult { name: self.name, result }
     }
 }

@@ -9,9 +9,9 @@ use tonic::Code;
 const LIMIT: usize = 20;
 
 /// A request body that yields the given frames.
-pub(crate) struct Pieces(pub VecDeque<Bytes>);
+pub(crate) struct FrameBody(pub VecDeque<Bytes>);
 
-impl Body for Pieces {
+impl Body for FrameBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -20,9 +20,9 @@ impl Body for Pieces {
     }
 }
 
-pub(crate) fn pieces(frames: &[&[u8]], gzip: bool) -> Messages<Pieces> {
-    Messages::new(
-        Pieces(frames.iter().map(|frame| Bytes::copy_from_slice(frame)).collect()),
+pub(crate) fn reader(frames: &[&[u8]], gzip: bool) -> MessageReader<FrameBody> {
+    MessageReader::new(
+        FrameBody(frames.iter().map(|frame| Bytes::copy_from_slice(frame)).collect()),
         &Owner::default(),
         LIMIT,
         gzip,
@@ -30,33 +30,33 @@ pub(crate) fn pieces(frames: &[&[u8]], gzip: bool) -> Messages<Pieces> {
 }
 
 /// Returns all messages in `frames`, and the error that ended them, if any.
-fn read(frames: &[&[u8]], gzip: bool) -> (Vec<Bytes>, Option<Unread>) {
-    let mut messages = pieces(frames, gzip);
-    let mut all = Vec::new();
+fn read(frames: &[&[u8]], gzip: bool) -> (Vec<Bytes>, Option<ReadError>) {
+    let mut messages = reader(frames, gzip);
+    let mut decoded = Vec::new();
     loop {
         match messages.poll_message(&mut Context::from_waker(std::task::Waker::noop())) {
-            Poll::Ready(Ok(Some(message))) => all.push(message),
-            Poll::Ready(Ok(None)) => return (all, None),
-            Poll::Ready(Err(why)) => return (all, Some(why)),
+            Poll::Ready(Ok(Some(message))) => decoded.push(message),
+            Poll::Ready(Ok(None)) => return (decoded, None),
+            Poll::Ready(Err(err)) => return (decoded, Some(err)),
             Poll::Pending => unreachable!("the test body is always ready"),
         }
     }
 }
 
-fn refusal(frames: &[&[u8]], gzip: bool) -> (Code, String) {
+fn rejection(frames: &[&[u8]], gzip: bool) -> (Code, String) {
     match read(frames, gzip) {
-        (_, Some(Unread::Refused(why))) => (why.code(), why.message().to_owned()),
+        (_, Some(ReadError::Rejected(err))) => (err.code(), err.message().to_owned()),
         other => panic!("expected a rejection, got {other:?}"),
     }
 }
 
 #[test]
-fn messages_are_found_however_the_bytes_are_cut() {
+fn messages_are_decoded_at_any_frame_size() {
     let bytes = b"\0\0\0\0\x03one\0\0\0\0\0\0\0\0\0\x05three";
     for size in 1..=bytes.len() {
         let frames: Vec<&[u8]> = bytes.chunks(size).collect();
-        let (all, end) = read(&frames, false);
-        assert_eq!(all, [&b"one"[..], b"", b"three"], "frame size {size}");
+        let (decoded, end) = read(&frames, false);
+        assert_eq!(decoded, [&b"one"[..], b"", b"three"], "frame size {size}");
         assert!(end.is_none());
         // Interleaved empty frames must not affect the result.
         let frames: Vec<&[u8]> = frames.into_iter().flat_map(|frame| [&[][..], frame]).collect();
@@ -65,9 +65,9 @@ fn messages_are_found_however_the_bytes_are_cut() {
 }
 
 #[test]
-fn a_message_of_one_frame_is_not_copied() {
+fn single_frame_message_is_not_copied() {
     let frame = Bytes::from_static(b"\0\0\0\0\x03one\0\0\0\0\x03two");
-    let mut messages = Messages::new(Pieces([frame.clone()].into()), &Owner::default(), LIMIT, false);
+    let mut messages = MessageReader::new(FrameBody([frame.clone()].into()), &Owner::default(), LIMIT, false);
     for at in [5, 13] {
         match messages.poll_message(&mut Context::from_waker(std::task::Waker::noop())) {
             Poll::Ready(Ok(Some(message))) => assert_eq!(message.as_ptr(), frame[at..].as_ptr()),
@@ -77,70 +77,70 @@ fn a_message_of_one_frame_is_not_copied() {
 }
 
 #[test]
-fn a_body_that_ends_within_a_message_is_cut() {
+fn body_ending_mid_message_is_truncated() {
     for frames in [&[&b"\0\0\0\0\x03"[..]][..], &[b"\0\0\0\0\x03on"], &[b"\0\0\0", b"\0\x03o"]] {
-        assert!(matches!(read(frames, false), (_, Some(Unread::Cut))), "{frames:?}");
+        assert!(matches!(read(frames, false), (_, Some(ReadError::Truncated))), "{frames:?}");
     }
-    let (all, end) = read(&[b"\0\0\0\0\x03one\0\0\0\0"], false);
-    assert_eq!(all, [&b"one"[..]]);
+    let (decoded, end) = read(&[b"\0\0\0\0\x03one\0\0\0\0"], false);
+    assert_eq!(decoded, [&b"one"[..]]);
     assert!(end.is_none(), "an incomplete prefix must count as a clean end, as in grpc-go");
     assert!(matches!(read(&[], false), (_, None)));
 }
 
 #[test]
-fn what_is_too_large_is_refused_before_it_is_there() {
+fn oversized_message_is_rejected_from_its_prefix() {
     let text = |found: u32| format!("grpc: received message larger than max ({found} vs. 20)");
-    assert_eq!(refusal(&[b"\0\0\0\0\x15"], false), (Code::ResourceExhausted, text(21)));
-    assert_eq!(refusal(&[b"\x09\xff\xff\xff\xff"], false), (Code::ResourceExhausted, text(u32::MAX)));
+    assert_eq!(rejection(&[b"\0\0\0\0\x15"], false), (Code::ResourceExhausted, text(21)));
+    assert_eq!(rejection(&[b"\x09\xff\xff\xff\xff"], false), (Code::ResourceExhausted, text(u32::MAX)));
     let whole = [b"\0\0\0\0\x14", &[7; 20][..]].concat();
     assert_eq!(read(&[&whole], false).0, [&[7; 20][..]]);
 }
 
 #[test]
-fn flags_are_0_or_1_and_1_needs_an_encoding() {
+fn invalid_compressed_flag_is_rejected() {
     let text = "grpc: compressed flag set with identity or empty encoding";
-    assert_eq!(refusal(&[b"\x01\0\0\0\x01x"], false), (Code::Internal, text.to_owned()));
+    assert_eq!(rejection(&[b"\x01\0\0\0\x01x"], false), (Code::Internal, text.to_owned()));
     let text = "grpc: received unexpected payload format 255";
-    assert_eq!(refusal(&[b"\xff\0\0\0\x01x"], false), (Code::Internal, text.to_owned()));
-    assert_eq!(refusal(&[b"\xff\0\0\0\x01x"], true), (Code::Internal, text.to_owned()));
+    assert_eq!(rejection(&[b"\xff\0\0\0\x01x"], false), (Code::Internal, text.to_owned()));
+    assert_eq!(rejection(&[b"\xff\0\0\0\x01x"], true), (Code::Internal, text.to_owned()));
     assert_eq!(read(&[b"\0\0\0\0\x01x"], true).0, [&b"x"[..]], "uncompressed messages are allowed on a gzip stream");
 }
 
 /// Returns a compressed, length-prefixed message of `count` zero bytes.
-fn packed(count: usize) -> Vec<u8> {
+fn compressed(count: usize) -> Vec<u8> {
     let mut bytes = vec![1, 0, 0, 0, 0];
     crate::gzip::deflate(&vec![0; count], &mut bytes).unwrap();
-    let length = u32::try_from(bytes.len() - PREFIX).unwrap().to_be_bytes();
-    bytes[1..PREFIX].copy_from_slice(&length);
+    let length = u32::try_from(bytes.len() - PREFIX_LEN).unwrap().to_be_bytes();
+    bytes[1..PREFIX_LEN].copy_from_slice(&length);
     bytes
 }
 
 #[test]
-fn compressed_messages_are_made_plain_within_the_limit() {
+fn decompression_enforces_limit_and_reports_errors() {
     let read = |bytes: &[u8], limit| {
         let mut messages =
-            Messages::new(Pieces([Bytes::copy_from_slice(bytes)].into()), &Owner::default(), limit, true);
+            MessageReader::new(FrameBody([Bytes::copy_from_slice(bytes)].into()), &Owner::default(), limit, true);
         match messages.poll_message(&mut Context::from_waker(std::task::Waker::noop())) {
             Poll::Ready(Ok(message)) => Ok(message.unwrap()),
-            Poll::Ready(Err(Unread::Refused(why))) => Err((why.code(), why.message().to_owned())),
+            Poll::Ready(Err(ReadError::Rejected(err))) => Err((err.code(), err.message().to_owned())),
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(read(&packed(1000), 1000).unwrap(), [0; 1000][..]);
+    assert_eq!(read(&compressed(1000), 1000).unwrap(), [0; 1000][..]);
     let text = "grpc: received message after decompression larger than max 999".to_owned();
-    assert_eq!(read(&packed(1000), 999), Err((Code::ResourceExhausted, text)));
-    for (bytes, why) in [
+    assert_eq!(read(&compressed(1000), 999), Err((Code::ResourceExhausted, text)));
+    for (bytes, err) in [
         (&b"\x01\0\0\0\x0anot gzip!!"[..], "gzip: invalid header"),
         (b"\x01\0\0\0\x03not", "unexpected EOF"),
         (b"\x01\0\0\0\0", "EOF"),
     ] {
-        let text = format!("grpc: failed to decompress the message: {why}");
+        let text = format!("grpc: failed to decompress the message: {err}");
         assert_eq!(read(bytes, 999), Err((Code::Internal, text)));
     }
-    let mut cut = packed(1000);
-    cut.truncate(cut.len() - 9);
-    cut[4] -= 9;
-    let (code, text) = read(&cut, 1000).unwrap_err();
+    let mut truncated = compressed(1000);
+    truncated.truncate(truncated.len() - 9);
+    truncated[4] -= 9;
+    let (code, text) = read(&truncated, 1000).unwrap_err();
     assert_eq!(code, Code::Internal);
     assert!(text.starts_with("grpc: failed to read decompressed data: "), "{text}");
 }

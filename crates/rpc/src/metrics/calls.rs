@@ -1,10 +1,10 @@
 //! The `grpc_server_*` metrics of go-grpc-middleware. The counters of every method exist from startup. A call costs six additions to thread-local counters, two of them for byte counts. Latency is measured only with `--metrics=extensive`.
 
 use super::Families;
-use super::instrument::{Bounds, Counter, Histogram, OTHERS, SETS_MAX, counted, observed};
-use super::shards::{self, CODES, METHODS, OfMethod, Own};
+use super::instrument::{Bounds, Counter, Histogram, OTHERS, SETS_MAX, counter_metric, histogram_metric};
+use super::shards::{self, CODES, METHODS, MethodCounters, LocalCounter};
 use crate::debug::requests::Active;
-use crate::spans::{Origin, Span, Spans};
+use crate::spans::{SpanOrigin, Span, CallTracer};
 use prometheus::proto::MetricType;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ static VERSIONS: [OnceLock<(Box<str>, [Counter; 2])>; SETS_MAX] = [const { OnceL
 static OTHER_VERSIONS: [Counter; 2] = [Counter::new(), Counter::new()];
 
 /// Counts a call by its client's version (`client-api-version`).
-pub(crate) fn by_version(stream: bool, version: Option<&str>) {
+pub(crate) fn count_client_version(stream: bool, version: Option<&str>) {
     let version = version.unwrap_or("unknown");
     let new = || (version.into(), [Counter::new(), Counter::new()]);
     let known = VERSIONS.iter().map(|slot| slot.get_or_init(new)).find(|(known, _)| **known == *version);
@@ -55,7 +55,7 @@ fn gather_versions(families: &mut Families) {
     let known = VERSIONS.iter().filter_map(OnceLock::get).map(|(version, counts)| (&**version, counts));
     let metrics = known.chain(others).flat_map(|(version, counts)| {
         let kinds = counts.iter().zip(["unary", "stream"]).filter(|(count, _)| count.read() > 0);
-        kinds.map(move |(count, kind)| counted(&[("type", kind), ("client_api_version", version)], count.read() as f64))
+        kinds.map(move |(count, kind)| counter_metric(&[("type", kind), ("client_api_version", version)], count.read() as f64))
     });
     let help = "The total number of client requests per client version.";
     families.add("etcd_server_client_requests_total", help, MetricType::COUNTER, metrics.collect());
@@ -71,15 +71,15 @@ pub(crate) fn measure_latencies() {
 
 /// The label values that identify a gRPC method.
 #[derive(Debug)]
-struct Name {
+struct MethodLabels {
     service: &'static str,
     method: &'static str,
     kind: &'static str,
 }
 
-impl Name {
+impl MethodLabels {
     /// Returns whether the method's series appear only after its first call. In Go etcd, this applies to Lock and Election, which are registered late.
-    fn is_late(&self) -> bool {
+    fn is_lazily_exported(&self) -> bool {
         self.service.starts_with("v3")
     }
 
@@ -95,14 +95,14 @@ static LATENCY: [Histogram; METHODS] = [const { Histogram::new(Bounds::Listed(LA
 pub(crate) struct Meter(u8);
 
 impl Meter {
-    fn number(self) -> usize {
+    fn index(self) -> usize {
         usize::from(self.0)
     }
 
     /// Records a received message of size `bytes`.
     pub fn received(self, bytes: usize) {
-        shards::here(|shard| {
-            shard.methods[self.number()].received.add(1);
+        shards::with_local(|shard| {
+            shard.methods[self.index()].received.add(1);
             shard.received_bytes.add(bytes as u64);
         });
     }
@@ -111,8 +111,8 @@ impl Meter {
 /// Defines the labels of all methods, in the order of the table in the `methods` module.
 macro_rules! meters {
     ($( in $service:literal: $( $method:literal $kind:literal, )* )*) => {
-        static NAMES: [Name; METHODS] =
-            [$( $( Name { service: $service, method: $method, kind: $kind }, )* )*];
+        static NAMES: [MethodLabels; METHODS] =
+            [$( $( MethodLabels { service: $service, method: $method, kind: $kind }, )* )*];
     };
 }
 
@@ -144,25 +144,25 @@ meters! {
 
 /// Records the metrics of one call. The call counts as started on creation, as handled when it ends, and as canceled if it is dropped before that.
 #[derive(Debug)]
-pub(crate) struct Counted {
+pub(crate) struct CallMetrics {
     meter: Meter,
-    pub begun: Instant,
+    pub started_at: Instant,
     ended: bool,
     /// Tracing state, which is `None` for most calls.
-    followed: Option<Box<Followed>>,
+    tracing: Option<Box<CallTracing>>,
 }
 
 /// The distributed tracing span and the `/debug/requests` entry of a call.
 #[derive(Debug)]
-struct Followed {
+struct CallTracing {
     span: Option<Arc<dyn Span>>,
-    remembered: Option<Active>,
+    trace: Option<Active>,
 }
 
-impl Followed {
+impl CallTracing {
     fn end(self, code: Code, message: &str) {
-        if let Some(remembered) = self.remembered {
-            remembered.end(code);
+        if let Some(trace) = self.trace {
+            trace.end(code);
         }
         if let Some(span) = self.span {
             span.end(code, message);
@@ -170,17 +170,17 @@ impl Followed {
     }
 }
 
-impl Counted {
+impl CallMetrics {
     /// Records the start of a call to the method at `index` in the method table. Returns `None` if the index is out of range.
-    pub fn begin(number: usize) -> Option<Counted> {
-        let meter = u8::try_from(number).ok().filter(|_| number < METHODS).map(Meter)?;
-        shards::here(|shard| shard.methods[number].started.add(1));
-        Some(Counted { meter, begun: Instant::now(), ended: false, followed: None })
+    pub fn begin(index: usize) -> Option<CallMetrics> {
+        let meter = u8::try_from(index).ok().filter(|_| index < METHODS).map(Meter)?;
+        shards::with_local(|shard| shard.methods[index].started.add(1));
+        Some(CallMetrics { meter, started_at: Instant::now(), ended: false, tracing: None })
     }
 
     /// Returns the full method name, `/service/method`.
     pub fn method(&self) -> String {
-        let name = &NAMES[self.meter.number()];
+        let name = &NAMES[self.meter.index()];
         format!("/{}/{}", name.service, name.method)
     }
 
@@ -189,54 +189,54 @@ impl Counted {
     }
 
     /// Starts tracing the call, both as a distributed tracing span and for `/debug/requests`.
-    pub fn follow(
+    pub fn start_tracing(
         &mut self,
-        spans: Option<&dyn Spans>,
-        origin: &Origin<'_>,
+        tracer: Option<&dyn CallTracer>,
+        origin: &SpanOrigin<'_>,
         remote: Option<&SocketAddr>,
-        limit: Option<Duration>,
+        timeout: Option<Duration>,
     ) {
-        let Name { service, method, .. } = NAMES[self.meter.number()];
-        let span = spans.and_then(|spans| spans.begin(service, method, origin));
-        let remembered = Active::begin(service, method, remote, limit);
-        self.followed = (span.is_some() || remembered.is_some()).then(|| Box::new(Followed { span, remembered }));
+        let MethodLabels { service, method, .. } = NAMES[self.meter.index()];
+        let span = tracer.and_then(|tracer| tracer.begin(service, method, origin));
+        let trace = Active::begin(service, method, remote, timeout);
+        self.tracing = (span.is_some() || trace.is_some()).then(|| Box::new(CallTracing { span, trace }));
     }
 
     /// Returns the span of the call, if it is sampled.
     pub fn span(&self) -> Option<Arc<dyn Span>> {
-        self.followed.as_ref()?.span.clone()
+        self.tracing.as_ref()?.span.clone()
     }
 
-    fn remembered(&self) -> Option<&Active> {
-        self.followed.as_ref()?.remembered.as_ref()
+    fn trace(&self) -> Option<&Active> {
+        self.tracing.as_ref()?.trace.as_ref()
     }
 
     /// Adds an event to the call's entry in `/debug/requests`, if it has one.
-    pub fn note(&self, what: impl FnOnce() -> String) {
-        if let Some(remembered) = self.remembered() {
-            remembered.note(what);
+    pub fn trace_event(&self, event: impl FnOnce() -> String) {
+        if let Some(trace) = self.trace() {
+            trace.note(event);
         }
     }
 
     pub fn sent(&self, messages: u64, bytes: u64) {
-        self.note(|| format!("sent: {messages} messages, {bytes} bytes"));
-        shards::here(|shard| {
-            shard.methods[self.meter.number()].sent.add(messages);
+        self.trace_event(|| format!("sent: {messages} messages, {bytes} bytes"));
+        shards::with_local(|shard| {
+            shard.methods[self.meter.index()].sent.add(messages);
             shard.sent_bytes.add(bytes);
         });
     }
 
     /// Counts an error response as a sent message, as Go etcd does.
-    pub fn refused(&self) {
-        shards::here(|shard| shard.methods[self.meter.number()].sent.add(1));
+    pub fn sent_error(&self) {
+        shards::with_local(|shard| shard.methods[self.meter.index()].sent.add(1));
     }
 
     /// Records that the call ended with an error.
-    pub fn fail(&mut self, why: &Status) {
-        if let Some(remembered) = self.remembered() {
-            remembered.fail(why);
+    pub fn fail(&mut self, err: &Status) {
+        if let Some(trace) = self.trace() {
+            trace.fail(err);
         }
-        self.finish(why.code(), why.message());
+        self.finish(err.code(), err.message());
     }
 
     pub fn end(&mut self, code: Code) {
@@ -245,12 +245,12 @@ impl Counted {
 
     fn finish(&mut self, code: Code, message: &str) {
         if !std::mem::replace(&mut self.ended, true) {
-            shards::here(|shard| shard.methods[self.meter.number()].handled[code as usize].add(1));
+            shards::with_local(|shard| shard.methods[self.meter.index()].handled[code as usize].add(1));
             if EXTENSIVE.load(Ordering::Relaxed) {
-                LATENCY[self.meter.number()].observe_seconds(self.begun.elapsed());
+                LATENCY[self.meter.index()].observe_seconds(self.started_at.elapsed());
             }
-            if let Some(followed) = self.followed.take() {
-                followed.end(code, message);
+            if let Some(tracing) = self.tracing.take() {
+                tracing.end(code, message);
             }
         }
     }
@@ -258,19 +258,19 @@ impl Counted {
 
 /// Records a forwarded call in the proxy's own gRPC server metrics.
 #[derive(Debug)]
-pub struct Passing(Counted);
+pub struct ProxyCallMetrics(CallMetrics);
 
-impl Passing {
+impl ProxyCallMetrics {
     /// Records the start of a call. Returns `None` if `path` is not the `/service/method` of an etcd method.
-    pub fn begin(path: &str) -> Option<Passing> {
+    pub fn begin(path: &str) -> Option<ProxyCallMetrics> {
         let (service, method) = path.strip_prefix('/')?.rsplit_once('/')?;
-        let number = NAMES.iter().position(|name| name.service == service && name.method == method)?;
-        Counted::begin(number).map(Passing)
+        let index = NAMES.iter().position(|name| name.service == service && name.method == method)?;
+        CallMetrics::begin(index).map(ProxyCallMetrics)
     }
 
     /// Returns a handle for counting the messages received from the client.
-    pub fn inlet(&self) -> Inlet {
-        Inlet(self.0.meter())
+    pub fn request_meter(&self) -> RequestMeter {
+        RequestMeter(self.0.meter())
     }
 
     /// Records that `messages` messages with a total size of `bytes` were sent to the client.
@@ -286,16 +286,16 @@ impl Passing {
 
 /// Counts the request messages of a proxied call.
 #[derive(Clone, Copy, Debug)]
-pub struct Inlet(Meter);
+pub struct RequestMeter(Meter);
 
-impl Inlet {
+impl RequestMeter {
     /// Records a received message of size `bytes`.
     pub fn received(self, bytes: usize) {
         self.0.received(bytes);
     }
 }
 
-impl Drop for Counted {
+impl Drop for CallMetrics {
     fn drop(&mut self) {
         self.end(Code::Cancelled);
     }
@@ -313,7 +313,7 @@ pub(crate) fn services() -> impl Iterator<Item = &'static str> {
 }
 
 /// A per-method metric: its name, its help text, and an accessor for its counter.
-type Row = (&'static str, &'static str, fn(&OfMethod) -> &Own);
+type Row = (&'static str, &'static str, fn(&MethodCounters) -> &LocalCounter);
 
 pub(super) fn gather(families: &mut Families, extensive: bool) {
     gather_versions(families);
@@ -321,31 +321,31 @@ pub(super) fn gather(families: &mut Families, extensive: bool) {
     families.counter("etcd_network_client_grpc_sent_bytes_total", "The total number of bytes sent to grpc clients.", bytes);
     let bytes = shards::sum(|shard| &shard.received_bytes) as f64;
     families.counter("etcd_network_client_grpc_received_bytes_total", "The total number of bytes received from grpc clients.", bytes);
-    let of = |number: usize, counter: fn(&OfMethod) -> &Own| shards::sum(|shard| counter(&shard.methods[number]));
-    let called = |number: usize| of(number, |method| &method.started) > 0;
-    let shown: Vec<_> = NAMES.iter().enumerate().filter(|(n, name)| !name.is_late() || called(*n)).collect();
+    let total = |index: usize, counter: fn(&MethodCounters) -> &LocalCounter| shards::sum(|shard| counter(&shard.methods[index]));
+    let called = |index: usize| total(index, |method| &method.started) > 0;
+    let shown: Vec<_> = NAMES.iter().enumerate().filter(|(n, name)| !name.is_lazily_exported() || called(*n)).collect();
     let simple: [Row; 3] = [
         ("grpc_server_started_total", "Total number of RPCs started on the server.", |method| &method.started),
         ("grpc_server_msg_received_total", "Total number of RPC stream messages received on the server.", |method| &method.received),
         ("grpc_server_msg_sent_total", "Total number of gRPC stream messages sent by the server.", |method| &method.sent),
     ];
     for (name, help, counter) in simple {
-        let metrics = shown.iter().map(|(n, method)| counted(&method.labels(), of(*n, counter) as f64));
+        let metrics = shown.iter().map(|(n, method)| counter_metric(&method.labels(), total(*n, counter) as f64));
         families.add(name, help, MetricType::COUNTER, metrics.collect());
     }
     let mut handled = Vec::new();
     for (n, method) in &shown {
         for (code, shown) in CODE_NAMES.iter().enumerate() {
             let count = shards::sum(|shard| &shard.methods[*n].handled[code]);
-            if count > 0 || !method.is_late() {
+            if count > 0 || !method.is_lazily_exported() {
                 let [kind, service, name] = method.labels();
-                handled.push(counted(&[kind, service, name, ("grpc_code", *shown)], count as f64));
+                handled.push(counter_metric(&[kind, service, name, ("grpc_code", *shown)], count as f64));
             }
         }
     }
     families.add("grpc_server_handled_total", "Total number of RPCs completed on the server, regardless of success or failure.", MetricType::COUNTER, handled);
     if extensive {
-        let latencies = shown.iter().map(|(n, method)| observed(&method.labels(), LATENCY[*n].proto()));
+        let latencies = shown.iter().map(|(n, method)| histogram_metric(&method.labels(), LATENCY[*n].proto()));
         let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.";
         families.add("grpc_server_handling_seconds", help, MetricType::HISTOGRAM, latencies.collect());
     }
@@ -359,6 +359,6 @@ pub(crate) fn names() -> Vec<String> {
 
 /// Returns the `grpc_type` label of the method at `index`.
 #[cfg(test)]
-pub(crate) fn kind(number: usize) -> &'static str {
-    NAMES[number].kind
+pub(crate) fn kind(index: usize) -> &'static str {
+    NAMES[index].kind
 }

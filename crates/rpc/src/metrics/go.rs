@@ -8,7 +8,7 @@ use prometheus::proto::{Metric, MetricType, Quantile, Summary};
 pub(crate) const VERSION: &str = concat!("oxetcd-", env!("CARGO_PKG_VERSION"));
 
 /// Go runtime gauges that have no equivalent in oxetcd and are always 0.
-const NOTHING: [&str; 15] = [
+const ZERO_GAUGES: [&str; 15] = [
     "go_gc_gogc_percent",
     "go_memstats_buck_hash_sys_bytes",
     "go_memstats_gc_sys_bytes",
@@ -25,23 +25,23 @@ const NOTHING: [&str; 15] = [
     "go_goroutines",
     "go_gc_gomemlimit_bytes",
 ];
-const COUNTED: [&str; 3] = ["go_memstats_alloc_bytes_total", "go_memstats_frees_total", "go_memstats_mallocs_total"];
+const ZERO_COUNTERS: [&str; 3] = ["go_memstats_alloc_bytes_total", "go_memstats_frees_total", "go_memstats_mallocs_total"];
 const QUANTILES: [f64; 5] = [0.0, 0.25, 0.5, 0.75, 1.0];
 
 pub(super) fn gather(families: &mut Families) {
-    for name in NOTHING {
+    for name in ZERO_GAUGES {
         families.gauge(name, "Go runtime metric, exported for compatibility. Always 0 in oxetcd.", 0.0);
     }
-    for name in COUNTED {
+    for name in ZERO_COUNTERS {
         families.counter(name, "Go runtime metric, exported for compatibility. Always 0 in oxetcd.", 0.0);
     }
     for (name, _, bytes) in memory() {
         families.gauge(name, "The memory allocator's equivalent of this Go runtime metric, in bytes.", bytes as f64);
     }
-    let version = super::gauged(&[("version", VERSION)], 1.0);
+    let version = super::gauge_metric(&[("version", VERSION)], 1.0);
     families.add("go_info", "Information about the Go environment. oxetcd reports its own version.", MetricType::GAUGE, vec![version]);
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    families.gauge("go_sched_gomaxprocs_threads", "Number of CPUs available to the process.", processors as f64);
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    families.gauge("go_sched_gomaxprocs_threads", "Number of CPUs available to the process.", cpus as f64);
     let process = super::process::Process::read();
     families.gauge("go_threads", "Number of OS threads created. oxetcd reports the current number.", process.threads);
     families.gauge("go_memstats_sys_bytes", "Number of bytes obtained from system. oxetcd reports its resident memory size.", process.resident);

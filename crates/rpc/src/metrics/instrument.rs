@@ -116,8 +116,8 @@ impl Histogram {
         self.observe_many(value, 1);
     }
 
-    pub fn observe_seconds(&self, took: std::time::Duration) {
-        self.observe(took.as_secs_f64());
+    pub fn observe_seconds(&self, duration: std::time::Duration) {
+        self.observe(duration.as_secs_f64());
     }
 
     /// Adds `count` observations to the bucket of `value` without updating the sum. Use `set_sum` for that.
@@ -175,15 +175,15 @@ pub fn histogram(bounds: Vec<f64>, counts: &[u64], sum: f64) -> proto::Histogram
 
 /// A family of metrics, with one instrument per set of label values.
 #[derive(Debug)]
-pub struct Labelled<T> {
+pub struct Labeled<T> {
     names: &'static [&'static str],
     /// The instruments by label values. The lock is rarely taken, because per-call metrics do not use this type.
     sets: Mutex<BTreeMap<Vec<String>, T>>,
 }
 
-impl<T: Default> Labelled<T> {
-    pub const fn new(names: &'static [&'static str]) -> Labelled<T> {
-        Labelled { names, sets: Mutex::new(BTreeMap::new()) }
+impl<T: Default> Labeled<T> {
+    pub const fn new(names: &'static [&'static str]) -> Labeled<T> {
+        Labeled { names, sets: Mutex::new(BTreeMap::new()) }
     }
 
     /// Calls `change` on the instrument with the label `values`, creating it if necessary.
@@ -205,29 +205,29 @@ pub trait Instrument {
 
 impl Instrument for Counter {
     fn metrics(&self) -> (proto::MetricType, Vec<proto::Metric>) {
-        (proto::MetricType::COUNTER, vec![counted(&[], self.read() as f64)])
+        (proto::MetricType::COUNTER, vec![counter_metric(&[], self.read() as f64)])
     }
 }
 
 impl Instrument for Gauge {
     fn metrics(&self) -> (proto::MetricType, Vec<proto::Metric>) {
-        (proto::MetricType::GAUGE, vec![gauged(&[], self.read() as f64)])
+        (proto::MetricType::GAUGE, vec![gauge_metric(&[], self.read() as f64)])
     }
 }
 
 impl Instrument for Histogram {
     fn metrics(&self) -> (proto::MetricType, Vec<proto::Metric>) {
-        (proto::MetricType::HISTOGRAM, vec![observed(&[], self.proto())])
+        (proto::MetricType::HISTOGRAM, vec![histogram_metric(&[], self.proto())])
     }
 }
 
-impl<T: Instrument + Default> Instrument for Labelled<T> {
+impl<T: Instrument + Default> Instrument for Labeled<T> {
     fn metrics(&self) -> (proto::MetricType, Vec<proto::Metric>) {
         let kind = T::default().metrics().0;
         let sets = self.sets.lock();
-        let metrics = sets.iter().flat_map(|(values, one)| {
+        let metrics = sets.iter().flat_map(|(values, instrument)| {
             let labels: Vec<_> = self.names.iter().copied().zip(values.iter().map(String::as_str)).collect();
-            one.metrics().1.into_iter().map(move |mut metric| {
+            instrument.metrics().1.into_iter().map(move |mut metric| {
                 metric.set_label(label_pairs(&labels));
                 metric
             })
@@ -246,28 +246,28 @@ fn label_pairs(labels: &[(&str, &str)]) -> Vec<proto::LabelPair> {
     labels.iter().map(pair).collect()
 }
 
-fn labelled(labels: &[(&str, &str)]) -> proto::Metric {
+fn labeled(labels: &[(&str, &str)]) -> proto::Metric {
     proto::Metric::from_label(label_pairs(labels))
 }
 
-pub fn counted(labels: &[(&str, &str)], value: f64) -> proto::Metric {
+pub fn counter_metric(labels: &[(&str, &str)], value: f64) -> proto::Metric {
     let mut counter = proto::Counter::default();
     counter.set_value(value);
-    let mut metric = labelled(labels);
+    let mut metric = labeled(labels);
     metric.set_counter(counter);
     metric
 }
 
-pub fn gauged(labels: &[(&str, &str)], value: f64) -> proto::Metric {
+pub fn gauge_metric(labels: &[(&str, &str)], value: f64) -> proto::Metric {
     let mut gauge = proto::Gauge::default();
     gauge.set_value(value);
-    let mut metric = labelled(labels);
+    let mut metric = labeled(labels);
     metric.set_gauge(gauge);
     metric
 }
 
-pub fn observed(labels: &[(&str, &str)], histogram: proto::Histogram) -> proto::Metric {
-    let mut metric = labelled(labels);
+pub fn histogram_metric(labels: &[(&str, &str)], histogram: proto::Histogram) -> proto::Metric {
+    let mut metric = labeled(labels);
     metric.set_histogram(histogram);
     metric
 }
@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn observations_fall_into_the_bucket_of_their_size() {
+    fn observations_are_counted_in_correct_buckets() {
         let histogram = Histogram::exponential(0.001, 2.0, 3);
         for (value, count) in [(0.0, 1), (0.001, 2), (0.0011, 1), (0.004, 1), (0.0041, 3), (9.0, 1)] {
             histogram.observe_many(value, count);
@@ -290,8 +290,8 @@ mod tests {
     }
 
     #[test]
-    fn label_values_from_outside_cannot_fill_the_memory() {
-        let metric = Labelled::<Counter>::new(&["version"]);
+    fn label_cardinality_is_bounded() {
+        let metric = Labeled::<Counter>::new(&["version"]);
         for n in 0..1000 {
             metric.with(&[&n.to_string()], Counter::inc);
         }

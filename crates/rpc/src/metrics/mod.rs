@@ -3,31 +3,31 @@
 //! Metrics have three sources: instruments that are updated as events occur ([`mod@table`], [`calls`]), member state that is read at scrape time ([`MemberStats`]), and the operating system ([`process`]). Go runtime metrics are exported too, because dashboards and etcd's tests expect them. Those without an equivalent are 0.
 
 pub(crate) mod calls;
-mod figures;
+mod stats;
 mod go;
 mod instrument;
 mod process;
 mod protobuf;
 mod shards;
 mod table;
-mod variables;
+mod expvar;
 
-pub use calls::{Inlet, Passing};
-pub use figures::{Figures, FileFigures, Progress, RaftFigures};
-pub use instrument::{Counter, Gauge, Histogram, Labelled};
-pub(crate) use process::reads_proc;
+pub use calls::{RequestMeter, ProxyCallMetrics};
+pub use stats::{MemberStats, KeyFileStats, Progress, RaftStats};
+pub use instrument::{Counter, Gauge, Histogram, Labeled};
+pub(crate) use process::parses_proc_file;
 pub use table::*;
-pub(crate) use variables::variables;
+pub(crate) use expvar::debug_vars;
 
-use crate::answers::Body;
-use crate::backend::Member;
+use crate::response_body::Body;
+use crate::member_api::MemberApi;
 use crate::plain::error;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
-use instrument::{Instrument, counted, gauged};
+use instrument::{Instrument, counter_metric, gauge_metric};
 use prometheus::TextEncoder;
 use prometheus::proto::{Metric, MetricFamily, MetricType};
 use std::convert::Infallible;
@@ -73,39 +73,39 @@ impl Families {
     }
 
     pub fn gauge(&mut self, name: &str, help: &str, value: f64) {
-        self.add(name, help, MetricType::GAUGE, vec![gauged(&[], value)]);
+        self.add(name, help, MetricType::GAUGE, vec![gauge_metric(&[], value)]);
     }
 
     pub fn counter(&mut self, name: &str, help: &str, value: f64) {
-        self.add(name, help, MetricType::COUNTER, vec![counted(&[], value)]);
+        self.add(name, help, MetricType::COUNTER, vec![counter_metric(&[], value)]);
     }
 }
 
 /// Serves a member's `/metrics` request.
-pub(crate) fn scrape<M: Member>(member: &M, extensive: bool, headers: &HeaderMap) -> Response<Body> {
-    answered(headers, |families| {
+pub(crate) fn scrape<M: MemberApi>(member: &M, extensive: bool, headers: &HeaderMap) -> Response<Body> {
+    serve_scrape(headers, |families| {
         calls::gather(families, extensive);
-        figures::gather(families, &member.figures());
+        stats::gather(families, &member.stats());
     })
 }
 
 /// Serves a proxy's `/metrics` request, which omits the gauges of member state.
 pub fn scrape_proxy(headers: &HeaderMap) -> Response<impl http_body::Body<Data = Bytes, Error = Infallible> + use<>> {
-    answered(headers, |families| calls::gather(families, false))
+    serve_scrape(headers, |families| calls::gather(families, false))
 }
 
-fn answered(headers: &HeaderMap, gather: impl FnOnce(&mut Families)) -> Response<Body> {
+fn serve_scrape(headers: &HeaderMap, gather: impl FnOnce(&mut Families)) -> Response<Body> {
     IN_FLIGHT.add(1);
-    let answer = encode(&collect(gather), headers);
+    let result = encode(&collect(gather), headers);
     IN_FLIGHT.add(-1);
-    match answer {
+    match result {
         Ok(response) => {
             SCRAPES.inc();
             response
         }
-        Err(why) => {
+        Err(err) => {
             SCRAPES_FAILED.inc();
-            error(StatusCode::INTERNAL_SERVER_ERROR, format!("An error has occurred while serving metrics:\n\n{why}"))
+            error(StatusCode::INTERNAL_SERVER_ERROR, format!("An error has occurred while serving metrics:\n\n{err}"))
         }
     }
 }
@@ -122,7 +122,7 @@ fn collect(gather: impl FnOnce(&mut Families)) -> Vec<MetricFamily> {
         IN_FLIGHT.read() as f64,
     );
     let scrapes = [("200", &SCRAPES), ("500", &SCRAPES_FAILED), ("503", &Counter::new())];
-    let scrapes = scrapes.iter().map(|(code, count)| counted(&[("code", *code)], count.read() as f64));
+    let scrapes = scrapes.iter().map(|(code, count)| counter_metric(&[("code", *code)], count.read() as f64));
     let help = "Total number of scrapes by HTTP status code.";
     families.add("promhttp_metric_handler_requests_total", help, MetricType::COUNTER, scrapes.collect());
     families.0.sort_by(|a, b| a.name().cmp(b.name()));

@@ -50,13 +50,13 @@ fn parse_netstat(text: &str) -> Option<(f64, f64)> {
     Some((of("InOctets")?, of("OutOctets")?))
 }
 
-fn started_at(text: &str) -> Option<f64> {
+fn parse_boot_time(text: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
 }
 
 /// Fuzzing entry point that returns whether any of the `/proc` parsers accepts `text`.
-pub(crate) fn reads_proc(text: &str) -> bool {
-    parse_stat(text, 100.0, 4096.0).is_some() || parse_netstat(text).is_some() || started_at(text).is_some()
+pub(crate) fn parses_proc_file(text: &str) -> bool {
+    parse_stat(text, 100.0, 4096.0).is_some() || parse_netstat(text).is_some() || parse_boot_time(text).is_some()
 }
 
 pub(super) fn gather(families: &mut Families) {
@@ -75,7 +75,7 @@ pub(super) fn gather(families: &mut Families) {
         families.gauge("process_open_fds", "Number of open file descriptors.", open);
         families.gauge("os_fd_used", "The number of used file descriptors.", open);
     }
-    if let Some(boot) = std::fs::read_to_string("/proc/stat").ok().and_then(|text| started_at(&text)) {
+    if let Some(boot) = std::fs::read_to_string("/proc/stat").ok().and_then(|text| parse_boot_time(&text)) {
         families.gauge("process_start_time_seconds", "Start time of the process since unix epoch in seconds.", boot + process.start);
     }
     let octets = std::fs::read_to_string("/proc/self/net/netstat").ok().and_then(|text| parse_netstat(&text));
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_stand_where_proc_5_has_them() {
+    fn proc_files_are_parsed() {
         let text = "7 (a) b) S 1 2 3 4 5 6 7 8 9 10 250 50 13 14 15 16 12 18 4200 8192 3 22";
         let process = parse_stat(text, 100.0, 4096.0).unwrap();
         let expected = Process { cpu: 3.0, threads: 12.0, start: 42.0, virtual_memory: 8192.0, resident: 3.0 * 4096.0 };
@@ -98,6 +98,6 @@ mod tests {
         assert_eq!(parse_stat("7 (a) S 1", 100.0, 4096.0), None);
         let netstat = "TcpExt: A B\nTcpExt: 1 2\nIpExt: X InOctets OutOctets\nIpExt: 9 10 20\n";
         assert_eq!(parse_netstat(netstat), Some((10.0, 20.0)));
-        assert_eq!(started_at("cpu 1\nbtime 1700\n"), Some(1700.0));
+        assert_eq!(parse_boot_time("cpu 1\nbtime 1700\n"), Some(1700.0));
     }
 }

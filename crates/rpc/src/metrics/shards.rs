@@ -12,9 +12,9 @@ pub(super) const CODES: usize = 17;
 
 /// A counter that one thread increments and any thread may read.
 #[derive(Debug, Default)]
-pub(super) struct Own(AtomicU64);
+pub(super) struct LocalCounter(AtomicU64);
 
-impl Own {
+impl LocalCounter {
     pub fn add(&self, n: u64) {
         // With a single writer, an atomic read-modify-write is unnecessary.
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(n), Ordering::Relaxed);
@@ -23,19 +23,19 @@ impl Own {
 
 /// The counters of one gRPC method.
 #[derive(Debug, Default)]
-pub(super) struct OfMethod {
-    pub started: Own,
-    pub handled: [Own; CODES],
-    pub received: Own,
-    pub sent: Own,
+pub(super) struct MethodCounters {
+    pub started: LocalCounter,
+    pub handled: [LocalCounter; CODES],
+    pub received: LocalCounter,
+    pub sent: LocalCounter,
 }
 
 /// The counters of one thread.
 #[derive(Debug)]
 pub(super) struct Shard {
-    pub methods: [OfMethod; METHODS],
-    pub received_bytes: Own,
-    pub sent_bytes: Own,
+    pub methods: [MethodCounters; METHODS],
+    pub received_bytes: LocalCounter,
+    pub sent_bytes: LocalCounter,
 }
 
 static SHARDS: Mutex<Vec<&'static Shard>> = Mutex::new(Vec::new());
@@ -45,20 +45,20 @@ thread_local! {
 }
 
 fn register() -> &'static Shard {
-    let methods = std::array::from_fn(|_| OfMethod::default());
-    let shard = Shard { methods, received_bytes: Own::default(), sent_bytes: Own::default() };
+    let methods = std::array::from_fn(|_| MethodCounters::default());
+    let shard = Shard { methods, received_bytes: LocalCounter::default(), sent_bytes: LocalCounter::default() };
     let shard: &'static Shard = Box::leak(Box::new(shard));
     SHARDS.lock().push(shard);
     shard
 }
 
 /// Calls `count` with the current thread's shard.
-pub(super) fn here<T>(count: impl FnOnce(&Shard) -> T) -> T {
+pub(super) fn with_local<T>(count: impl FnOnce(&Shard) -> T) -> T {
     SHARD.with(|shard| count(shard))
 }
 
 /// Returns the sum of a counter over all threads.
-pub(super) fn sum(counter: impl Fn(&Shard) -> &Own) -> u64 {
+pub(super) fn sum(counter: impl Fn(&Shard) -> &LocalCounter) -> u64 {
     SHARDS.lock().iter().map(|shard| counter(shard).0.load(Ordering::Relaxed)).fold(0, u64::wrapping_add)
 }
 
@@ -67,9 +67,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_threads_counted_outlives_them() {
+    fn counts_survive_thread_exit() {
         let before = sum(|shard| &shard.sent_bytes);
-        let counting = || (0..100).for_each(|_| here(|shard| shard.sent_bytes.add(3)));
+        let counting = || (0..100).for_each(|_| with_local(|shard| shard.sent_bytes.add(3)));
         std::thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(counting))));
         assert!(sum(|shard| &shard.sent_bytes) >= before + 1200);
     }

@@ -1,7 +1,7 @@
 //! Metrics that are updated as events occur. Each row gives the static, its type, its constructor, the metric name and the help text.
 
 use super::Families;
-use super::instrument::{Counter, Gauge, Histogram, Instrument, Labelled, observed};
+use super::instrument::{Counter, Gauge, Histogram, Instrument, Labeled, histogram_metric};
 use prometheus::proto::{Metric, MetricType};
 use store::Kind;
 
@@ -34,8 +34,8 @@ const fn from_100ms(count: usize) -> Histogram {
 table! {
     HEALTH_SUCCESS: Counter = Counter::new(), "etcd_server_health_success", "The total number of successful health checks";
     HEALTH_FAILURES: Counter = Counter::new(), "etcd_server_health_failures", "The total number of failed health checks";
-    HEALTHCHECK: Labelled<Gauge> = Labelled::new(&["type", "name"]), "etcd_server_healthcheck", "The result of each kind of healthcheck.";
-    HEALTHCHECKS: Labelled<Counter> = Labelled::new(&["type", "name", "status"]), "etcd_server_healthchecks_total", "The total number of each kind of healthcheck.";
+    HEALTHCHECK: Labeled<Gauge> = Labeled::new(&["type", "name"]), "etcd_server_healthcheck", "The result of each kind of healthcheck.";
+    HEALTHCHECKS: Labeled<Counter> = Labeled::new(&["type", "name", "status"]), "etcd_server_healthchecks_total", "The total number of each kind of healthcheck.";
 
     SNAP_MARSHAL: Histogram = from_1ms(), "etcd_debugging_snap_save_marshalling_duration_seconds", "The marshalling cost distributions of save called by snapshot. oxetcd records no observations.";
     SNAP_SAVE: Histogram = from_1ms(), "etcd_debugging_snap_save_total_duration_seconds", "The total latency distributions of save called by snapshot.";
@@ -53,7 +53,7 @@ table! {
     DEFRAG_INFLIGHT: Gauge = Gauge::new(), "etcd_disk_defrag_inflight", "Whether or not defrag is active on the member. 1 means active, 0 means not.";
     BACKEND_SNAPSHOT: Histogram = Histogram::exponential(0.01, 2.0, 17), "etcd_disk_backend_snapshot_duration_seconds", "The latency distribution of backend snapshots.";
 
-    STREAM_FAILURES: Labelled<Counter> = Labelled::new(&["Type", "API"]), "etcd_network_server_stream_failures_total", "The total number of stream failures from the local server.";
+    STREAM_FAILURES: Labeled<Counter> = Labeled::new(&["Type", "API"]), "etcd_network_server_stream_failures_total", "The total number of stream failures from the local server.";
 
     WATCH_SEND: Histogram = from_1ms(), "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds", "The total duration in seconds of running through the send loop watch stream response all events.";
     WATCH_SEND_PER_EVENT: Histogram = from_1ms(), "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds", "The average duration in seconds of running through the send loop watch stream response, per event.";
@@ -66,7 +66,7 @@ table! {
     PENDING_EVENTS: Gauge = Gauge::new(), "etcd_debugging_mvcc_pending_events_total", "Total number of pending events to be sent. oxetcd counts queued responses that contain events.";
 
     LEADER_CHANGES: Counter = Counter::new(), "etcd_server_leader_changes_seen_total", "The number of leader changes seen.";
-    PROMOTE_FAILURES: Labelled<Counter> = Labelled::new(&["Reason"]), "etcd_server_learner_promote_failures", "The total number of failed learner promotions (likely learner not ready) while this member is leader.";
+    PROMOTE_FAILURES: Labeled<Counter> = Labeled::new(&["Reason"]), "etcd_server_learner_promote_failures", "The total number of failed learner promotions (likely learner not ready) while this member is leader.";
     PROMOTE_SUCCESSES: Counter = Counter::new(), "etcd_server_learner_promote_successes", "The total number of successful learner promotions while this member is leader.";
     HEARTBEAT_FAILURES: Counter = Counter::new(), "etcd_server_heartbeat_send_failures_total", "The total number of leader heartbeat send failures (likely overloaded from slow disk).";
     SNAPSHOT_APPLY: Gauge = Gauge::new(), "etcd_server_snapshot_apply_in_progress_total", "1 if the server is applying the incoming snapshot. 0 if none.";
@@ -74,9 +74,9 @@ table! {
     SLOW_READ_INDEX: Counter = Counter::new(), "etcd_server_slow_read_indexes_total", "The total number of pending read indexes not in sync with leader's or timed out read index requests. oxetcd counts retried read index requests.";
     FAILED_READ_INDEX: Counter = Counter::new(), "etcd_server_read_indexes_failed_total", "The total number of failed read indexes seen.";
     SLOW_APPLY: Counter = Counter::new(), "etcd_server_slow_apply_total", "The total number of slow apply requests (likely overloaded from slow disk).";
-    REQUEST: ByKind<true> = ByKind::new(&[], "type"), "etcd_server_request_duration_seconds", "Response latency distribution in seconds for each type.";
-    APPLY: ByKind<false> = ByKind::new(&[("version", "v3")], "op"), "etcd_server_apply_duration_seconds", "The latency distributions of v2 apply called by backend. oxetcd divides the duration of a batch among its entries.";
-    RANGE: ByKind<false> = ByKind::new(&[], ""), "etcd_server_range_duration_seconds", "The latency distributions of txn.Range";
+    REQUEST: RequestHistograms<true> = RequestHistograms::new(&[], "type"), "etcd_server_request_duration_seconds", "Response latency distribution in seconds for each type.";
+    APPLY: RequestHistograms<false> = RequestHistograms::new(&[("version", "v3")], "op"), "etcd_server_apply_duration_seconds", "The latency distributions of v2 apply called by backend. oxetcd divides the duration of a batch among its entries.";
+    RANGE: RequestHistograms<false> = RequestHistograms::new(&[], ""), "etcd_server_range_duration_seconds", "The latency distributions of txn.Range";
 
     LEASE_EXPIRED: Counter = Counter::new(), "etcd_debugging_server_lease_expired_total", "The total number of expired leases.";
     LEASE_GRANTED: Counter = Counter::new(), "etcd_debugging_lease_granted_total", "The total number of granted leases.";
@@ -111,16 +111,16 @@ table! {
 
 /// One preallocated histogram per request type and outcome, so that an observation needs no label lookup. Buckets start at 1 ms if `SLOW` is set, and at 0.1 ms otherwise. As in Go etcd, empty histograms are not exported.
 #[derive(Debug)]
-pub struct ByKind<const SLOW: bool> {
+pub struct RequestHistograms<const SLOW: bool> {
     fixed: &'static [(&'static str, &'static str)],
     /// Name of the label that holds the request type, or empty if there is no such label.
     label: &'static str,
     outcomes: [[Histogram; 2]; Kind::COUNT],
 }
 
-impl<const SLOW: bool> ByKind<SLOW> {
+impl<const SLOW: bool> RequestHistograms<SLOW> {
     const fn new(fixed: &'static [(&'static str, &'static str)], label: &'static str) -> Self {
-        ByKind { fixed, label, outcomes: [const { Self::pair() }; Kind::COUNT] }
+        RequestHistograms { fixed, label, outcomes: [const { Self::pair() }; Kind::COUNT] }
     }
 
     const fn pair() -> [Histogram; 2] {
@@ -132,17 +132,17 @@ impl<const SLOW: bool> ByKind<SLOW> {
     }
 
     /// Returns the histogram for a request type and outcome.
-    pub fn of(&self, kind: Kind, well: bool) -> &Histogram {
-        &self.outcomes[kind as usize][usize::from(!well)]
+    pub fn get(&self, kind: Kind, success: bool) -> &Histogram {
+        &self.outcomes[kind as usize][usize::from(!success)]
     }
 
     /// Returns the histogram for a request type index and an outcome index (0 for success, 1 for failure).
-    pub fn at(&self, kind: usize, outcome: usize) -> Option<&Histogram> {
+    pub fn get_by_index(&self, kind: usize, outcome: usize) -> Option<&Histogram> {
         self.outcomes.get(kind)?.get(outcome)
     }
 }
 
-impl<const SLOW: bool> Instrument for ByKind<SLOW> {
+impl<const SLOW: bool> Instrument for RequestHistograms<SLOW> {
     fn metrics(&self) -> (MetricType, Vec<Metric>) {
         let mut metrics = Vec::new();
         for (name, outcomes) in Kind::NAMES.iter().zip(&self.outcomes) {
@@ -150,7 +150,7 @@ impl<const SLOW: bool> Instrument for ByKind<SLOW> {
                 if histogram.count() > 0 {
                     let kind = (!self.label.is_empty()).then_some((self.label, *name));
                     let labels: Vec<_> = self.fixed.iter().copied().chain(kind).chain([("success", success)]).collect();
-                    metrics.push(observed(&labels, histogram.proto()));
+                    metrics.push(histogram_metric(&labels, histogram.proto()));
                 }
             }
         }

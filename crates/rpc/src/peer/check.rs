@@ -18,42 +18,42 @@ pub(crate) const INCOMPATIBLE_VERSION: &str = "incompatible version";
 pub(crate) const CLUSTER_ID_MISMATCH: &str = "cluster ID mismatch";
 
 /// The version assumed when a version header is missing, because etcd 2.0 sent none.
-const UNSAID: Version = Version { major: 2, minor: 0, patch: 0 };
+const DEFAULT_VERSION: Version = Version { major: 2, minor: 0, patch: 0 };
 
 /// The reason why a peer request fails the compatibility checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum CheckError {
     /// Respond with status 412 and this message.
     Precondition(&'static str),
     /// A version header is malformed. Go etcd's handler panics on this, which closes the connection.
-    NoVersion,
+    InvalidVersion,
 }
 
 /// Checks the version headers and then the cluster ID of a peer request. `cluster` is the local cluster ID in hex.
-pub(crate) fn compatible(headers: &HeaderMap, cluster: &HeaderValue) -> Result<(), Refusal> {
-    let server = version(headers, &SERVER_VERSION).ok_or(Refusal::NoVersion)?;
-    let min_cluster = version(headers, &MIN_CLUSTER_VERSION).ok_or(Refusal::NoVersion)?;
-    if minor(server) < minor(own(MIN_CLUSTER)) || minor(min_cluster) > minor(own(SERVER)) {
-        return Err(Refusal::Precondition(INCOMPATIBLE_VERSION));
+pub(crate) fn compatible(headers: &HeaderMap, cluster: &HeaderValue) -> Result<(), CheckError> {
+    let server = version(headers, &SERVER_VERSION).ok_or(CheckError::InvalidVersion)?;
+    let min_cluster = version(headers, &MIN_CLUSTER_VERSION).ok_or(CheckError::InvalidVersion)?;
+    if minor(server) < minor(builtin_version(MIN_CLUSTER)) || minor(min_cluster) > minor(builtin_version(SERVER)) {
+        return Err(CheckError::Precondition(INCOMPATIBLE_VERSION));
     }
     match headers.get(CLUSTER_ID) == Some(cluster) {
         true => Ok(()),
-        false => Err(Refusal::Precondition(CLUSTER_ID_MISMATCH)),
+        false => Err(CheckError::Precondition(CLUSTER_ID_MISMATCH)),
     }
 }
 
 /// Returns whether the peer version in the response `headers` supports streams (Go etcd's `checkStreamSupport`). Unknown older versions do not. Returns `None` if the version is malformed.
-pub(crate) fn serves_streams(headers: &HeaderMap) -> Option<bool> {
+pub(crate) fn supports_streams(headers: &HeaderMap) -> Option<bool> {
     const FIRST: (u64, u64) = (2, 1);
     let theirs = minor(version(headers, &SERVER_VERSION)?);
-    let known = (FIRST..=(2, 3)).contains(&theirs) || theirs >= minor(own(MIN_CLUSTER));
+    let known = (FIRST..=(2, 3)).contains(&theirs) || theirs >= minor(builtin_version(MIN_CLUSTER));
     Some(known)
 }
 
 fn version(headers: &HeaderMap, name: &HeaderName) -> Option<Version> {
     match headers.get(name) {
-        None => Some(UNSAID),
-        Some(text) if text.is_empty() => Some(UNSAID),
+        None => Some(DEFAULT_VERSION),
+        Some(text) if text.is_empty() => Some(DEFAULT_VERSION),
         Some(text) => Version::parse(text.to_str().ok()?),
     }
 }
@@ -62,7 +62,7 @@ fn minor(version: Version) -> (u64, u64) {
     (version.major, version.minor)
 }
 
-fn own(text: &str) -> Version {
+fn builtin_version(text: &str) -> Version {
     Version::parse(text).expect("built-in version constants are valid")
 }
 
@@ -93,8 +93,8 @@ mod tests {
 
     #[test]
     fn versions_are_checked_before_the_cluster() {
-        let old = Err(Refusal::Precondition(INCOMPATIBLE_VERSION));
-        let other = Err(Refusal::Precondition(CLUSTER_ID_MISMATCH));
+        let old = Err(CheckError::Precondition(INCOMPATIBLE_VERSION));
+        let other = Err(CheckError::Precondition(CLUSTER_ID_MISMATCH));
         for (server, min, cluster, expected) in [
             (Some("3.7.5"), Some("3.0.0"), Some("ab"), Ok(())),
             (Some("3.0.0"), Some("3.7.9"), Some("ab"), Ok(())),
@@ -110,8 +110,8 @@ mod tests {
             (Some("3.7.5"), Some("3.0.0"), Some("AB"), other),
             (Some("3.7.5"), Some("3.0.0"), Some("0ab"), other),
             (Some("3.7.5"), Some("3.0.0"), None, other),
-            (Some("new"), Some("3.0.0"), Some("ab"), Err(Refusal::NoVersion)),
-            (Some("3.7.5"), Some("3.x"), Some("ab"), Err(Refusal::NoVersion)),
+            (Some("new"), Some("3.0.0"), Some("ab"), Err(CheckError::InvalidVersion)),
+            (Some("3.7.5"), Some("3.x"), Some("ab"), Err(CheckError::InvalidVersion)),
         ] {
             let outcome = compatible(&headers(server, min, cluster), &HeaderValue::from_static("ab"));
             assert_eq!(outcome, expected, "{server:?} {min:?} {cluster:?}");
@@ -130,7 +130,7 @@ mod tests {
             (None, Some(false)),
             (Some("x"), None),
         ] {
-            assert_eq!(serves_streams(&headers(server, None, None)), expected, "{server:?}");
+            assert_eq!(supports_streams(&headers(server, None, None)), expected, "{server:?}");
         }
     }
 

@@ -45,7 +45,7 @@ pub enum Frame {
 
 /// A protocol violation by the peer. The stream must be closed.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Broken {
+pub enum CodecError {
     TooLong {
         len: u64,
         max: u64,
@@ -53,27 +53,27 @@ pub enum Broken {
     TooManyEntries(u64),
     UnknownType(u8),
     /// A 0x01 frame arrived before any 0x02 frame had set the base term and index.
-    Unbased,
+    MissingBase,
     Malformed(Malformed),
 }
 
-impl fmt::Display for Broken {
+impl fmt::Display for CodecError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             // This matches the text in Go etcd's logs and responses.
-            Broken::TooLong { .. } => f.write_str("rafthttp: error limit exceeded"),
-            Broken::TooManyEntries(n) => write!(f, "too many entries in one msgappv2 frame: {n}"),
-            Broken::UnknownType(t) => write!(f, "failed to parse type {t} in msgappv2 stream"),
-            Broken::Unbased => f.write_str("msgappv2 stream sent entries before its first full message"),
-            Broken::Malformed(why) => write!(f, "{why}"),
+            CodecError::TooLong { .. } => f.write_str("rafthttp: error limit exceeded"),
+            CodecError::TooManyEntries(n) => write!(f, "too many entries in one msgappv2 frame: {n}"),
+            CodecError::UnknownType(t) => write!(f, "failed to parse type {t} in msgappv2 stream"),
+            CodecError::MissingBase => f.write_str("msgappv2 stream sent entries before its first full message"),
+            CodecError::Malformed(err) => write!(f, "{err}"),
         }
     }
 }
-impl std::error::Error for Broken {}
+impl std::error::Error for CodecError {}
 
-impl From<Malformed> for Broken {
-    fn from(why: Malformed) -> Self {
-        Broken::Malformed(why)
+impl From<Malformed> for CodecError {
+    fn from(err: Malformed) -> Self {
+        CodecError::Malformed(err)
     }
 }
 
@@ -93,47 +93,47 @@ impl Input {
             self.chunk = chunk;
             return;
         }
-        let mut both = BytesMut::with_capacity(self.chunk.len() + chunk.len());
-        both.put_slice(&self.chunk);
-        both.put_slice(&chunk);
-        self.chunk = both.freeze();
+        let mut joined = BytesMut::with_capacity(self.chunk.len() + chunk.len());
+        joined.put_slice(&self.chunk);
+        joined.put_slice(&chunk);
+        self.chunk = joined.freeze();
     }
 
     /// Returns a copy of the next `len` bytes, or `None` if more input is needed. Retries must pass the same `len`.
-    fn piece(&mut self, len: usize) -> Option<Bytes> {
+    fn read_exact(&mut self, len: usize) -> Option<Bytes> {
         if self.partial.is_empty() && self.chunk.len() >= len {
             return Some(Bytes::copy_from_slice(&self.chunk.split_to(len)));
         }
         let missing = len - self.partial.len();
         let more = self.chunk.split_to(missing.min(self.chunk.len()));
-        self.make_room(more.len(), missing);
+        self.reserve(more.len(), missing);
         self.partial.extend_from_slice(&more);
         (self.partial.len() == len).then(|| std::mem::take(&mut self.partial).into())
     }
 
     /// Grows the buffer by doubling, but never beyond the field's length, because the result may be retained for a long time.
-    fn make_room(&mut self, more: usize, missing: usize) {
+    fn reserve(&mut self, more: usize, missing: usize) {
         if self.partial.capacity() - self.partial.len() < more {
             let growth = self.partial.capacity().max(GROWTH).max(more).min(missing);
             self.partial.reserve_exact(growth);
         }
     }
 
-    fn byte(&mut self) -> Option<u8> {
+    fn read_u8(&mut self) -> Option<u8> {
         (!self.chunk.is_empty()).then(|| self.chunk.split_to(1)[0])
     }
 
-    fn number(&mut self) -> Option<u64> {
-        let piece = self.piece(8)?;
-        Some(u64::from_be_bytes(piece[..].try_into().expect("exactly 8 bytes were read")))
+    fn read_u64(&mut self) -> Option<u64> {
+        let field = self.read_exact(8)?;
+        Some(u64::from_be_bytes(field[..].try_into().expect("exactly 8 bytes were read")))
     }
 
     /// Reads a length field, and fails if it exceeds `max`.
-    fn length(&mut self, max: u64) -> Result<Option<usize>, Broken> {
-        let Some(len) = self.number() else { return Ok(None) };
+    fn read_len(&mut self, max: u64) -> Result<Option<usize>, CodecError> {
+        let Some(len) = self.read_u64() else { return Ok(None) };
         match usize::try_from(len) {
             Ok(fits) if len <= max => Ok(Some(fits)),
-            _ => Err(Broken::TooLong { len, max }),
+            _ => Err(CodecError::TooLong { len, max }),
         }
     }
 }
@@ -167,21 +167,21 @@ impl MessageDecoder {
     /// # Errors
     /// Fails if the input is malformed or exceeds a limit. The caller must then close the stream.
     #[expect(clippy::should_implement_trait, reason = "`None` means that more input is needed, not that the stream ended")]
-    pub fn next(&mut self) -> Result<Option<Frame>, Broken> {
+    pub fn next(&mut self) -> Result<Option<Frame>, CodecError> {
         let len = match self.len {
             Some(len) => len,
-            None => match self.input.length(self.max)? {
+            None => match self.input.read_len(self.max)? {
                 Some(len) => *self.len.insert(len),
                 None => return Ok(None),
             },
         };
-        let Some(bytes) = self.input.piece(len) else { return Ok(None) };
+        let Some(bytes) = self.input.read_exact(len) else { return Ok(None) };
         self.len = None;
         Ok(Some(frame(Message::decode(bytes)?)))
     }
 
     /// Returns whether a message has been partially received.
-    pub fn is_within(&self) -> bool {
+    pub fn has_partial_message(&self) -> bool {
         self.len.is_some() || !self.input.partial.is_empty()
     }
 
@@ -192,8 +192,8 @@ impl MessageDecoder {
 }
 
 fn frame(message: Message) -> Frame {
-    let from_nobody = message.from == 0 && message.to == 0;
-    match from_nobody && message.kind == MessageType::MsgHeartbeat {
+    let is_unaddressed = message.from == 0 && message.to == 0;
+    match is_unaddressed && message.kind == MessageType::MsgHeartbeat {
         true => Frame::LinkHeartbeat,
         false => Frame::Message(message),
     }
@@ -254,11 +254,11 @@ impl AppDecoder {
     /// # Errors
     /// Fails if the input is malformed or exceeds a limit. The caller must then close the stream.
     #[expect(clippy::should_implement_trait, reason = "`None` means that more input is needed, not that the stream ended")]
-    pub fn next(&mut self) -> Result<Option<Frame>, Broken> {
+    pub fn next(&mut self) -> Result<Option<Frame>, CodecError> {
         loop {
             match self.step()? {
-                Step::Short => return Ok(None),
-                Step::Further(next) => self.next = next,
+                Step::NeedMore => return Ok(None),
+                Step::Continue(next) => self.next = next,
                 Step::Done(frame) => {
                     self.next = Next::Type;
                     return Ok(Some(frame));
@@ -267,50 +267,50 @@ impl AppDecoder {
         }
     }
 
-    fn step(&mut self) -> Result<Step, Broken> {
+    fn step(&mut self) -> Result<Step, CodecError> {
         let step = match self.next {
-            Next::Type => self.input.byte().map(|t| self.begin(t)).transpose()?,
-            Next::Count => self.input.number().map(|n| self.count(n)).transpose()?,
+            Next::Type => self.input.read_u8().map(|t| self.begin(t)).transpose()?,
+            Next::Count => self.input.read_u64().map(|n| self.count(n)).transpose()?,
             Next::EntryLength => {
-                let room = MESSAGE_MAX - self.bytes;
-                self.input.length(room)?.map(|len| Step::Further(Next::Entry(len)))
+                let remaining = MESSAGE_MAX - self.bytes;
+                self.input.read_len(remaining)?.map(|len| Step::Continue(Next::Entry(len)))
             }
-            Next::Entry(len) => self.input.piece(len).map(|bytes| self.entry(bytes)).transpose()?,
-            Next::Commit => self.input.number().map(|commit| Step::Done(Frame::Message(self.app(commit)))),
-            Next::MessageLength => self.input.length(MESSAGE_MAX)?.map(|len| Step::Further(Next::Message(len))),
-            Next::Message(len) => self.input.piece(len).map(|bytes| self.message(bytes)).transpose()?,
+            Next::Entry(len) => self.input.read_exact(len).map(|bytes| self.entry(bytes)).transpose()?,
+            Next::Commit => self.input.read_u64().map(|commit| Step::Done(Frame::Message(self.app(commit)))),
+            Next::MessageLength => self.input.read_len(MESSAGE_MAX)?.map(|len| Step::Continue(Next::Message(len))),
+            Next::Message(len) => self.input.read_exact(len).map(|bytes| self.message(bytes)).transpose()?,
         };
-        Ok(step.unwrap_or(Step::Short))
+        Ok(step.unwrap_or(Step::NeedMore))
     }
 
-    fn begin(&self, frame_type: u8) -> Result<Step, Broken> {
+    fn begin(&self, frame_type: u8) -> Result<Step, CodecError> {
         match frame_type {
             LINK_HEARTBEAT => Ok(Step::Done(Frame::LinkHeartbeat)),
             // Raft would treat a message with term 0 as a local message.
-            ENTRIES if self.term == 0 => Err(Broken::Unbased),
-            ENTRIES => Ok(Step::Further(Next::Count)),
-            MESSAGE => Ok(Step::Further(Next::MessageLength)),
-            other => Err(Broken::UnknownType(other)),
+            ENTRIES if self.term == 0 => Err(CodecError::MissingBase),
+            ENTRIES => Ok(Step::Continue(Next::Count)),
+            MESSAGE => Ok(Step::Continue(Next::MessageLength)),
+            other => Err(CodecError::UnknownType(other)),
         }
     }
 
-    fn count(&mut self, n: u64) -> Result<Step, Broken> {
+    fn count(&mut self, n: u64) -> Result<Step, CodecError> {
         if n > ENTRIES_MAX {
-            return Err(Broken::TooManyEntries(n));
+            return Err(CodecError::TooManyEntries(n));
         }
         (self.left, self.bytes) = (n, 0);
-        Ok(Step::Further(self.after_entry()))
+        Ok(Step::Continue(self.after_entry()))
     }
 
     fn after_entry(&self) -> Next {
         if self.left == 0 { Next::Commit } else { Next::EntryLength }
     }
 
-    fn entry(&mut self, bytes: Bytes) -> Result<Step, Broken> {
+    fn entry(&mut self, bytes: Bytes) -> Result<Step, CodecError> {
         self.bytes += bytes.len() as u64;
         self.left -= 1;
         self.entries.push(Entry::decode(bytes)?);
-        Ok(Step::Further(self.after_entry()))
+        Ok(Step::Continue(self.after_entry()))
     }
 
     /// Builds the MsgApp of a 0x01 frame. The term and index, which the frame omits, continue from the previous message.
@@ -331,7 +331,7 @@ impl AppDecoder {
         }
     }
 
-    fn message(&mut self, bytes: Bytes) -> Result<Step, Broken> {
+    fn message(&mut self, bytes: Bytes) -> Result<Step, CodecError> {
         let message = Message::decode(bytes)?;
         (self.term, self.index) = base(&message);
         Ok(Step::Done(frame(message)))
@@ -341,8 +341,8 @@ impl AppDecoder {
 #[expect(clippy::large_enum_variant, reason = "values are destructured immediately")]
 enum Step {
     /// The decoder needs more input.
-    Short,
-    Further(Next),
+    NeedMore,
+    Continue(Next),
     Done(Frame),
 }
 
@@ -377,7 +377,7 @@ pub struct AppEncoder {
 impl AppEncoder {
     /// Appends the shortest frame for a MsgApp.
     pub fn put(&mut self, buffer: &mut BytesMut, message: &Message) {
-        if self.goes_on(message) {
+        if self.is_continuation(message) {
             self.put_entries(buffer, message);
         } else {
             buffer.put_u8(MESSAGE);
@@ -392,7 +392,7 @@ impl AppEncoder {
     }
 
     /// Returns whether `m` continues the previous message and can be sent as a 0x01 frame. In addition to Go etcd's rule, the last index must match the entry count, because the decoder derives it from that count.
-    fn goes_on(&self, m: &Message) -> bool {
+    fn is_continuation(&self, m: &Message) -> bool {
         let count = m.entries.len() as u64;
         self.term != 0
             && m.kind == MessageType::MsgApp

@@ -20,5 +20,5 @@ pub fn hash_kv_request(body: &[u8]) -> Option<(i64, String)> {
 
 /// Parses a probe response, and returns the peer's time with the re-encoded response.
 pub fn clock(body: &[u8]) -> Option<(jiff::Timestamp, String)> {
-    probe::clock(body).map(|now| (now, probe::answer(now)))
+    probe::parse_response(body).map(|now| (now, probe::format_response(now)))
 }

@@ -1,8 +1,8 @@
 //! Handlers and JSON formats of the non-raft peer endpoints: members, promotion, hashes, leases, downgrade and version (Go etcd's `etcdhttp/peer.go`, `leasehttp/http.go` and `corrupt.go`).
 
 use super::check::{CLUSTER_ID, CLUSTER_ID_MISMATCH};
-use super::local::{HashKv, LeaseInfo, LeaseRefusal, MemberInfo};
-use super::serve::{Answer, Cut, Unread, Visit, error, not_allowed, plain};
+use super::local::{HashKv, LeaseInfo, ForwardedLeaseError, MemberInfo};
+use super::serve::{PeerResponse, AbortConnection, BodyError, RequestHandler, error, not_allowed, plain};
 use api::pb::etcdserverpb as pb;
 use api::pb::leasepb;
 use api::wire;
@@ -40,15 +40,15 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const PROTOBUF: HeaderValue = HeaderValue::from_static("application/protobuf");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain");
 
-impl Visit {
-    pub(crate) fn members(&self, request: &Request<Incoming>) -> Answer {
+impl RequestHandler {
+    pub(crate) fn members(&self, request: &Request<Incoming>) -> PeerResponse {
         if request.method() != Method::GET {
             return not_allowed(Some("GET"));
         }
-        self.signed(plain(StatusCode::OK, JSON, members_json(&self.shared.local.members())))
+        self.with_cluster_id(plain(StatusCode::OK, JSON, members_json(&self.shared.local.members())))
     }
 
-    pub(crate) fn version(&self, request: &Request<Incoming>) -> Answer {
+    pub(crate) fn version(&self, request: &Request<Incoming>) -> PeerResponse {
         if request.method() != Method::GET {
             return not_allowed(Some("GET"));
         }
@@ -58,26 +58,26 @@ impl Visit {
         plain(StatusCode::OK, JSON, text)
     }
 
-    pub(crate) async fn promote(&self, request: &Request<Incoming>) -> Answer {
+    pub(crate) async fn promote(&self, request: &Request<Incoming>) -> PeerResponse {
         if request.method() != Method::POST {
             return not_allowed(Some("POST"));
         }
         let text = request.uri().path().trim_start_matches(PROMOTE);
         let Some(id) = parse_decimal(text) else {
-            let why = format!("member {text} not found in cluster");
-            return self.signed(error(StatusCode::NOT_FOUND, &why));
+            let err = format!("member {text} not found in cluster");
+            return self.with_cluster_id(error(StatusCode::NOT_FOUND, &err));
         };
         let token = request.headers().get(AUTHORIZATION).and_then(|v| v.to_str().ok()).map(str::to_owned);
-        let outcome = self.shared.local.promote(id, token).await;
-        self.signed(promoted(outcome))
+        let result = self.shared.local.promote(id, token).await;
+        self.with_cluster_id(promote_response(result))
     }
 
-    pub(crate) async fn hash_kv(&mut self, request: Request<Incoming>) -> Answer {
+    pub(crate) async fn hash_kv(&mut self, request: Request<Incoming>) -> PeerResponse {
         if request.method() != Method::GET {
             return not_allowed(Some("GET"));
         }
-        let theirs = request.headers().get(CLUSTER_ID).filter(|id| !id.is_empty());
-        if theirs.is_some_and(|id| *id != self.shared.cluster) {
+        let peer_cluster = request.headers().get(CLUSTER_ID).filter(|id| !id.is_empty());
+        if peer_cluster.is_some_and(|id| *id != self.shared.cluster) {
             return error(StatusCode::PRECONDITION_FAILED, CLUSTER_ID_MISMATCH);
         }
         let Ok(body) = self.read(request.into_body(), REQUEST_MAX).await else {
@@ -87,64 +87,64 @@ impl Visit {
             return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
         };
         match self.shared.local.hash_kv(revision).await {
-            Ok(Ok(hash)) => self.signed(plain(StatusCode::OK, JSON, hash_kv_json(&hash))),
+            Ok(Ok(hash)) => self.with_cluster_id(plain(StatusCode::OK, JSON, hash_kv_json(&hash))),
             Ok(Err(api::Error::Compacted)) => error(StatusCode::BAD_REQUEST, COMPACTED),
             Ok(Err(api::Error::FutureRev)) => error(StatusCode::BAD_REQUEST, FUTURE_REV),
-            Ok(Err(why)) => error(StatusCode::BAD_REQUEST, why.message()),
+            Ok(Err(err)) => error(StatusCode::BAD_REQUEST, err.message()),
             Err(RecvError { .. }) => error(StatusCode::BAD_REQUEST, api::Error::Stopped.message()),
         }
     }
 
-    pub(crate) async fn downgrade_enabled(&self, request: &Request<Incoming>) -> Answer {
+    pub(crate) async fn downgrade_enabled(&self, request: &Request<Incoming>) -> PeerResponse {
         if request.method() != Method::GET {
             return not_allowed(Some("GET"));
         }
-        let failed = |why: &str| error(StatusCode::INTERNAL_SERVER_ERROR, &format!("failed linearized read: {why}"));
-        self.signed(match self.shared.local.downgrade_enabled().await {
+        let failed = |err: &str| error(StatusCode::INTERNAL_SERVER_ERROR, &format!("failed linearized read: {err}"));
+        self.with_cluster_id(match self.shared.local.downgrade_enabled().await {
             Ok(Ok(enabled)) => plain(StatusCode::OK, TEXT, enabled.to_string()),
-            Ok(Err(why)) => failed(&why),
+            Ok(Err(err)) => failed(&err),
             Err(RecvError { .. }) => failed(api::Error::Stopped.message()),
         })
     }
 
-    pub(crate) async fn lease_renewal(&mut self, request: Request<Incoming>) -> Result<Answer, Cut> {
+    pub(crate) async fn lease_renewal(&mut self, request: Request<Incoming>) -> Result<PeerResponse, AbortConnection> {
         let id =
             match self.lease_request(request, |b| wire::decode::<pb::LeaseKeepAliveRequest>(b).map(|r| r.id)).await? {
                 Ok(id) => id,
-                Err(refused) => return Ok(refused),
+                Err(rejection) => return Ok(rejection),
             };
-        let renewed = in_time(self.shared.local.renew_lease(id)).await;
-        Ok(lease_answer(renewed.map(|ttl| pb::LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec())))
+        let renewed = with_apply_timeout(self.shared.local.renew_lease(id)).await;
+        Ok(lease_response(renewed.map(|ttl| pb::LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec())))
     }
 
-    pub(crate) async fn lease_lookup(&mut self, request: Request<Incoming>) -> Result<Answer, Cut> {
+    pub(crate) async fn lease_lookup(&mut self, request: Request<Incoming>) -> Result<PeerResponse, AbortConnection> {
         let decode = |b| wire::decode::<leasepb::LeaseInternalRequest>(b).map(|r| r.lease_time_to_live_request);
-        let asked = match self.lease_request(request, decode).await? {
-            Ok(asked) => asked.unwrap_or_default(),
-            Err(refused) => return Ok(refused),
+        let lookup = match self.lease_request(request, decode).await? {
+            Ok(lookup) => lookup.unwrap_or_default(),
+            Err(rejection) => return Ok(rejection),
         };
-        let found = in_time(self.shared.local.lease_time_to_live(asked.id, asked.keys)).await;
-        Ok(lease_answer(found.map(|lease| lease_info(asked.id, lease))))
+        let found = with_apply_timeout(self.shared.local.lease_time_to_live(lookup.id, lookup.keys)).await;
+        Ok(lease_response(found.map(|lease| lease_info(lookup.id, lease))))
     }
 
     async fn lease_request<T>(
         &mut self,
         request: Request<Incoming>,
         decode: impl FnOnce(Bytes) -> Result<T, wire::DecodeError>,
-    ) -> Result<Result<T, Answer>, Cut> {
+    ) -> Result<Result<T, PeerResponse>, AbortConnection> {
         if request.method() != Method::POST {
             return Ok(Err(not_allowed(None)));
         }
         Ok(match self.read(request.into_body(), REQUEST_MAX).await {
             Ok(body) => decode(body).map_err(|_| error(StatusCode::BAD_REQUEST, "error unmarshalling request")),
-            Err(Unread::TooLong) => Err(error(StatusCode::PAYLOAD_TOO_LARGE, "request body too large")),
-            Err(Unread::Cut(_)) => Err(error(StatusCode::BAD_REQUEST, "error reading body")),
+            Err(BodyError::TooLong) => Err(error(StatusCode::PAYLOAD_TOO_LARGE, "request body too large")),
+            Err(BodyError::Truncated(_)) => Err(error(StatusCode::BAD_REQUEST, "error reading body")),
         })
     }
 }
 
-fn promoted(outcome: Result<Result<Vec<MemberInfo>, api::Error>, RecvError>) -> Answer {
-    match outcome {
+fn promote_response(result: Result<Result<Vec<MemberInfo>, api::Error>, RecvError>) -> PeerResponse {
+    match result {
         Ok(Ok(members)) => plain(StatusCode::OK, JSON, members_json(&members)),
         Ok(Err(api::Error::MemberNotFound)) => error(StatusCode::NOT_FOUND, ID_NOT_FOUND),
         Ok(Err(api::Error::MemberNotLearner)) => error(StatusCode::PRECONDITION_FAILED, MEMBER_NOT_LEARNER),
@@ -153,11 +153,11 @@ fn promoted(outcome: Result<Result<Vec<MemberInfo>, api::Error>, RecvError>) -> 
     }
 }
 
-async fn in_time<T>(answer: super::local::Awaited<Result<T, LeaseRefusal>>) -> Result<T, LeaseRefusal> {
-    match timeout(APPLY_TIMEOUT, answer).await {
-        Ok(Ok(outcome)) => outcome,
-        Ok(Err(RecvError { .. })) => Err(LeaseRefusal::Other(api::Error::Stopped.message().to_owned())),
-        Err(_) => Err(LeaseRefusal::NotCaughtUp),
+async fn with_apply_timeout<T>(receiver: super::local::ReplyReceiver<Result<T, ForwardedLeaseError>>) -> Result<T, ForwardedLeaseError> {
+    match timeout(APPLY_TIMEOUT, receiver).await {
+        Ok(Ok(result)) => result,
+        Ok(Err(RecvError { .. })) => Err(ForwardedLeaseError::Other(api::Error::Stopped.message().to_owned())),
+        Err(_) => Err(ForwardedLeaseError::NotCaughtUp),
     }
 }
 
@@ -172,15 +172,15 @@ fn lease_info(id: i64, lease: LeaseInfo) -> Vec<u8> {
     leasepb::LeaseInternalResponse { lease_time_to_live_response: Some(response) }.encode_to_vec()
 }
 
-fn lease_answer(outcome: Result<Vec<u8>, LeaseRefusal>) -> Answer {
-    match outcome {
+fn lease_response(result: Result<Vec<u8>, ForwardedLeaseError>) -> PeerResponse {
+    match result {
         Ok(bytes) => plain(StatusCode::OK, PROTOBUF, bytes),
-        Err(LeaseRefusal::NotFound) => error(StatusCode::NOT_FOUND, LEASE_NOT_FOUND),
-        Err(LeaseRefusal::NotCaughtUp) => error(StatusCode::REQUEST_TIMEOUT, NOT_CAUGHT_UP),
-        Err(LeaseRefusal::NotPrimary) => error(StatusCode::BAD_REQUEST, NOT_PRIMARY),
+        Err(ForwardedLeaseError::NotFound) => error(StatusCode::NOT_FOUND, LEASE_NOT_FOUND),
+        Err(ForwardedLeaseError::NotCaughtUp) => error(StatusCode::REQUEST_TIMEOUT, NOT_CAUGHT_UP),
+        Err(ForwardedLeaseError::NotPrimary) => error(StatusCode::BAD_REQUEST, NOT_PRIMARY),
         // The lessor lost leadership during the lookup.
-        Err(LeaseRefusal::Demoted) => error(StatusCode::INTERNAL_SERVER_ERROR, NOT_PRIMARY),
-        Err(LeaseRefusal::Other(why)) => error(StatusCode::BAD_REQUEST, &why),
+        Err(ForwardedLeaseError::Demoted) => error(StatusCode::INTERNAL_SERVER_ERROR, NOT_PRIMARY),
+        Err(ForwardedLeaseError::Other(err)) => error(StatusCode::BAD_REQUEST, &err),
     }
 }
 
@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_listed_as_go_lists_them() {
+    fn member_list_json_matches_go() {
         let members = [
             MemberInfo {
                 id: u64::MAX,
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_have_the_bytes_of_go() {
+    fn hash_kv_json_matches_go() {
         let hash = HashKv { revision: 9, hash: 3_868_138_104, compact_revision: -1, hash_revision: 9 };
         let text = r#"{"header":{"revision":9},"hash":3868138104,"compact_revision":-1,"hash_revision":9}"#;
         assert_eq!(hash_kv_json(&hash), text);

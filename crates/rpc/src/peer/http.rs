@@ -2,7 +2,7 @@
 //!
 //! It never negotiates `h2` with ALPN, because Go etcd's peer port advertises HTTP/2 but cannot serve it.
 
-use super::io::{Connector, Timed, Turn};
+use super::io::{Connector, TimeoutIo, RespondingFlag};
 use super::transport::Timeouts;
 use super::url::Url;
 use bytes::{Bytes, BytesMut};
@@ -21,47 +21,47 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 /// How long an idle connection may be reused. The peer closes it after 5 s.
-const KEPT: Duration = Duration::from_secs(4);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum size in bytes of a response that contains only a message or a small value.
-pub(crate) const ANSWER_MAX: usize = 1 << 20;
+pub(crate) const RESPONSE_MAX: usize = 1 << 20;
 
 /// The body of an outgoing peer request.
-pub(crate) enum Sending {
+pub(crate) enum OutgoingBody {
     /// A complete body. `None` if it is empty or was already sent.
-    Whole(Option<Bytes>),
+    Full(Option<Bytes>),
     /// A streamed body. An error closes the connection, so that the peer sees a truncated body.
-    Pieces(mpsc::Receiver<io::Result<Bytes>>),
+    Chunked(mpsc::Receiver<io::Result<Bytes>>),
 }
 
-impl Sending {
-    pub fn nothing() -> Sending {
-        Sending::Whole(None)
+impl OutgoingBody {
+    pub fn empty() -> OutgoingBody {
+        OutgoingBody::Full(None)
     }
 
-    pub fn whole(bytes: impl Into<Bytes>) -> Sending {
-        Sending::Whole(Some(bytes.into()).filter(|bytes| !bytes.is_empty()))
+    pub fn full(bytes: impl Into<Bytes>) -> OutgoingBody {
+        OutgoingBody::Full(Some(bytes.into()).filter(|bytes| !bytes.is_empty()))
     }
 }
 
-impl Body for Sending {
+impl Body for OutgoingBody {
     type Data = Bytes;
     type Error = io::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         match &mut *self {
-            Sending::Whole(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
-            Sending::Pieces(pieces) => pieces.poll_recv(cx).map(|piece| piece.map(|piece| piece.map(Frame::data))),
+            OutgoingBody::Full(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
+            OutgoingBody::Chunked(chunks) => chunks.poll_recv(cx).map(|item| item.map(|item| item.map(Frame::data))),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self, Sending::Whole(None))
+        matches!(self, OutgoingBody::Full(None))
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Sending::Whole(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64)),
-            Sending::Pieces(_) => SizeHint::new(),
+            OutgoingBody::Full(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64)),
+            OutgoingBody::Chunked(_) => SizeHint::new(),
         }
     }
 }
@@ -75,52 +75,52 @@ pub(crate) struct Dialer {
 }
 
 /// An HTTP client that connects on demand and holds at most one connection to a peer.
-pub(crate) struct Line {
+pub(crate) struct HttpClient {
     dialer: Dialer,
     read: Option<Duration>,
     write: Option<Duration>,
-    kept: Option<Kept>,
+    cached: Option<CachedConnection>,
 }
 
-struct Kept {
+struct CachedConnection {
     url: Url,
-    sender: SendRequest<Sending>,
+    sender: SendRequest<OutgoingBody>,
     since: Instant,
 }
 
-impl Line {
+impl HttpClient {
     /// Creates a client with optional timeouts for each read and each write.
-    pub fn new(dialer: Dialer, read: Option<Duration>, write: Option<Duration>) -> Line {
-        Line { dialer, read, write, kept: None }
+    pub fn new(dialer: Dialer, read: Option<Duration>, write: Option<Duration>) -> HttpClient {
+        HttpClient { dialer, read, write, cached: None }
     }
 
     /// Creates a client with both a read and a write timeout.
-    pub fn timed(dialer: Dialer, timeouts: Timeouts) -> Line {
-        Line::new(dialer, Some(timeouts.read), Some(timeouts.write))
+    pub fn with_timeouts(dialer: Dialer, timeouts: Timeouts) -> HttpClient {
+        HttpClient::new(dialer, Some(timeouts.read), Some(timeouts.write))
     }
 
     /// Sends a request and waits for the response headers. If the cached connection turns out to be closed before anything was sent, the request is retried on a new one.
     ///
     /// # Errors
     /// Returns a message for the log if connecting or sending fails.
-    pub async fn ask(&mut self, url: &Url, mut request: Request<Sending>) -> Result<Response<Incoming>, String> {
+    pub async fn send(&mut self, url: &Url, mut request: Request<OutgoingBody>) -> Result<Response<Incoming>, String> {
         self.address(url, &mut request).map_err(|e| e.to_string())?;
         if let Some(mut sender) = self.reusable(url).await {
             match sender.try_send_request(request).await {
-                Ok(response) => return Ok(self.keep(url, sender, response)),
+                Ok(response) => return Ok(self.cache(url, sender, response)),
                 Err(mut e) => match e.take_message() {
                     Some(unsent) => request = unsent,
-                    None => return Err(text(e.error())),
+                    None => return Err(format_error(e.error())),
                 },
             }
         }
         let mut sender = self.dial(url).await?;
-        let response = sender.send_request(request).await.map_err(|e| text(&e))?;
-        Ok(self.keep(url, sender, response))
+        let response = sender.send_request(request).await.map_err(|e| format_error(&e))?;
+        Ok(self.cache(url, sender, response))
     }
 
     /// Sets the `Host` header and, for a request that goes to an HTTP proxy, the absolute URL and the credentials.
-    fn address(&self, url: &Url, request: &mut Request<Sending>) -> Result<(), http::Error> {
+    fn address(&self, url: &Url, request: &mut Request<OutgoingBody>) -> Result<(), http::Error> {
         let host = url.host_header();
         request.headers_mut().insert(HOST, HeaderValue::from_str(&host)?);
         if let Some(proxy) = self.dialer.connector.forward_proxy(url) {
@@ -133,27 +133,27 @@ impl Line {
     }
 
     /// Takes the cached connection if it leads to `url` and is still usable. Waits until its previous response has been read.
-    async fn reusable(&mut self, url: &Url) -> Option<SendRequest<Sending>> {
-        let mut kept = self.kept.take().filter(|kept| kept.url == *url && kept.since.elapsed() < KEPT)?;
-        kept.sender.ready().await.ok()?;
-        Some(kept.sender)
+    async fn reusable(&mut self, url: &Url) -> Option<SendRequest<OutgoingBody>> {
+        let mut cached = self.cached.take().filter(|cached| cached.url == *url && cached.since.elapsed() < IDLE_TIMEOUT)?;
+        cached.sender.ready().await.ok()?;
+        Some(cached.sender)
     }
 
-    fn keep(&mut self, url: &Url, sender: SendRequest<Sending>, response: Response<Incoming>) -> Response<Incoming> {
-        self.kept = Some(Kept { url: url.clone(), sender, since: Instant::now() });
+    fn cache(&mut self, url: &Url, sender: SendRequest<OutgoingBody>, response: Response<Incoming>) -> Response<Incoming> {
+        self.cached = Some(CachedConnection { url: url.clone(), sender, since: Instant::now() });
         response
     }
 
-    async fn dial(&self, url: &Url) -> Result<SendRequest<Sending>, String> {
+    async fn dial(&self, url: &Url) -> Result<SendRequest<OutgoingBody>, String> {
         let connecting = timeout(self.dialer.timeout, self.dialer.connector.connect(url));
         let io = match connecting.await {
             Ok(Ok(io)) => io,
             Ok(Err(e)) => return Err(format!("dial {url}: {e}")),
             Err(_) => return Err(format!("dial {url}: i/o timeout")),
         };
-        let io = TokioIo::new(Timed::new(io, Turn::default(), self.read, self.write));
+        let io = TokioIo::new(TimeoutIo::new(io, RespondingFlag::default(), self.read, self.write));
         let (sender, connection) =
-            http1::Builder::new().title_case_headers(true).handshake(io).await.map_err(|e| text(&e))?;
+            http1::Builder::new().title_case_headers(true).handshake(io).await.map_err(|e| format_error(&e))?;
         // The connection task exits once the sender and all bodies are dropped.
         tokio::spawn(connection);
         Ok(sender)
@@ -161,22 +161,22 @@ impl Line {
 
     /// Returns whether the client has a reusable connection.
     pub fn is_open(&self) -> bool {
-        self.kept.as_ref().is_some_and(|kept| kept.since.elapsed() < KEPT && !kept.sender.is_closed())
+        self.cached.as_ref().is_some_and(|cached| cached.since.elapsed() < IDLE_TIMEOUT && !cached.sender.is_closed())
     }
 
     /// Returns whether the client has a reusable connection to `url`.
     pub fn is_open_to(&self, url: &Url) -> bool {
-        self.is_open() && self.kept.as_ref().is_some_and(|kept| kept.url == *url)
+        self.is_open() && self.cached.as_ref().is_some_and(|cached| cached.url == *url)
     }
 
     /// Drops the cached connection, so that the next request opens a new one.
     pub fn close(&mut self) {
-        self.kept = None;
+        self.cached = None;
     }
 }
 
 /// Formats an error together with its source.
-pub(crate) fn text(e: &hyper::Error) -> String {
+pub(crate) fn format_error(e: &hyper::Error) -> String {
     match std::error::Error::source(e) {
         Some(cause) => format!("{e}: {cause}"),
         None => e.to_string(),
@@ -184,7 +184,7 @@ pub(crate) fn text(e: &hyper::Error) -> String {
 }
 
 /// Returns the next data chunk of `body`, or `None` at its end.
-pub(crate) async fn chunk(body: &mut Incoming) -> Option<Result<Bytes, hyper::Error>> {
+pub(crate) async fn next_chunk(body: &mut Incoming) -> Option<Result<Bytes, hyper::Error>> {
     loop {
         let frame = std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await?;
         match frame.map(Frame::into_data) {
@@ -200,14 +200,14 @@ pub(crate) async fn chunk(body: &mut Incoming) -> Option<Result<Bytes, hyper::Er
 ///
 /// # Errors
 /// Fails if the body exceeds `max` bytes or is truncated.
-pub(crate) async fn whole(mut body: Incoming, max: usize) -> Result<Bytes, String> {
-    let mut all = BytesMut::new();
-    while let Some(data) = chunk(&mut body).await {
-        let data = data.map_err(|e| text(&e))?;
-        if data.len() > max - all.len() {
+pub(crate) async fn read_body(mut body: Incoming, max: usize) -> Result<Bytes, String> {
+    let mut buffer = BytesMut::new();
+    while let Some(data) = next_chunk(&mut body).await {
+        let data = data.map_err(|e| format_error(&e))?;
+        if data.len() > max - buffer.len() {
             return Err(format!("response body exceeds {max} bytes limit"));
         }
-        all.extend_from_slice(&data);
+        buffer.extend_from_slice(&data);
     }
-    Ok(all.freeze())
+    Ok(buffer.freeze())
 }

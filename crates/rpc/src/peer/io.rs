@@ -55,12 +55,12 @@ pub struct Plain;
 impl Connector for Plain {
     /// Connects to `url`, resolving its host name on every call.
     fn connect(&self, url: &Url) -> Connecting {
-        plain(url, None)
+        connect_plain(url, None)
     }
 }
 
 /// Connects to `url` without TLS. `from` is the local address to bind, if any.
-pub(crate) fn plain(url: &Url, from: Option<IpAddr>) -> Connecting {
+pub(crate) fn connect_plain(url: &Url, from: Option<IpAddr>) -> Connecting {
     let url = url.clone();
     Box::pin(async move {
         match url.scheme {
@@ -89,7 +89,7 @@ pub(crate) async fn tcp(url: &Url, from: Option<IpAddr>) -> io::Result<TcpStream
 pub(crate) async fn tcp_to(address: (&str, u16), from: Option<IpAddr>) -> io::Result<TcpStream> {
     // As in Go, an empty host is this machine.
     let host = if address.0.is_empty() { "localhost" } else { go::resolvable(address.0) };
-    let mut found = addresses((host.to_owned(), address.1)).await?;
+    let mut found = resolve((host.to_owned(), address.1)).await?;
     if let Some(from) = from {
         found.retain(|to| to.is_ipv4() == from.is_ipv4());
         if found.is_empty() {
@@ -97,25 +97,25 @@ pub(crate) async fn tcp_to(address: (&str, u16), from: Option<IpAddr>) -> io::Re
         }
     }
     let stream = tls::dial(found, from).await?;
-    set_up(&stream)?;
+    configure_socket(&stream)?;
     Ok(stream)
 }
 
-type Found = Result<Vec<SocketAddr>, String>;
+type LookupResult = Result<Vec<SocketAddr>, String>;
 /// Receives the result of a DNS lookup that is in progress.
-type Answer = watch::Receiver<Option<Found>>;
+type PendingLookup = watch::Receiver<Option<LookupResult>>;
 
 /// DNS lookups in progress, by host and port. If the DNS server does not respond, a lookup blocks a thread for up to a minute, longer than the dial timeout. Later dials share that lookup, so that retries cannot exhaust the threads needed to resolve healthy peers.
-static LOOKUPS: Mutex<BTreeMap<(String, u16), Answer>> = Mutex::new(BTreeMap::new());
+static LOOKUPS: Mutex<BTreeMap<(String, u16), PendingLookup>> = Mutex::new(BTreeMap::new());
 
 /// Resolves a host and port, joining a lookup in progress if there is one.
-async fn addresses(name: (String, u16)) -> io::Result<Vec<SocketAddr>> {
+async fn resolve(name: (String, u16)) -> io::Result<Vec<SocketAddr>> {
     if let Ok(ip) = name.0.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, name.1)]);
     }
     let known = LOOKUPS.lock().get(&name).cloned();
-    let mut answer = known.unwrap_or_else(|| look_up(name.clone()));
-    let found = answer.wait_for(Option::is_some).await.map(|found| found.clone());
+    let mut lookup = known.unwrap_or_else(|| spawn_lookup(name.clone()));
+    let found = lookup.wait_for(Option::is_some).await.map(|found| found.clone());
     match found {
         Ok(found) => found.unwrap_or_else(|| Ok(Vec::new())).map_err(io::Error::other),
         // The runtime that started the lookup has shut down.
@@ -126,18 +126,18 @@ async fn addresses(name: (String, u16)) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
-fn look_up(name: (String, u16)) -> Answer {
-    let (tell, answer) = watch::channel(None);
-    LOOKUPS.lock().insert(name.clone(), answer.clone());
+fn spawn_lookup(name: (String, u16)) -> PendingLookup {
+    let (sender, lookup) = watch::channel(None);
+    LOOKUPS.lock().insert(name.clone(), lookup.clone());
     tokio::spawn(async move {
         let found = tokio::net::lookup_host((name.0.as_str(), name.1)).await;
         LOOKUPS.lock().remove(&name);
-        tell.send_replace(Some(found.map(Iterator::collect).map_err(|e| e.to_string())));
+        sender.send_replace(Some(found.map(Iterator::collect).map_err(|e| e.to_string())));
     });
-    answer
+    lookup
 }
 
-pub(crate) fn set_up(stream: &TcpStream) -> io::Result<()> {
+pub(crate) fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEPALIVE)?;
@@ -147,42 +147,42 @@ pub(crate) fn set_up(stream: &TcpStream) -> io::Result<()> {
 
 /// A flag that suspends a connection's read timeout while the server is responding and expects no input. It is shared by the connection and its request handler.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Turn(Arc<AtomicBool>);
+pub(crate) struct RespondingFlag(Arc<AtomicBool>);
 
-impl Turn {
+impl RespondingFlag {
     /// Sets the flag until the returned guard is dropped. Call this once the request has been read.
-    pub fn ours(&self) -> OurTurn {
+    pub fn set(&self) -> RespondingGuard {
         self.0.store(true, Ordering::Relaxed);
-        OurTurn(self.clone())
+        RespondingGuard(self.clone())
     }
 
-    fn is_ours(&self) -> bool {
+    fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// A guard that keeps the read timeout suspended until the last byte of the response is written.
 #[derive(Debug)]
-pub(crate) struct OurTurn(Turn);
+pub(crate) struct RespondingGuard(RespondingFlag);
 
-impl Drop for OurTurn {
+impl Drop for RespondingGuard {
     fn drop(&mut self) {
         self.0.0.store(false, Ordering::Relaxed);
     }
 }
 
 /// A connection whose reads and writes fail if they stay blocked for too long.
-pub(crate) struct Timed {
+pub(crate) struct TimeoutIo {
     io: BoxedIo,
-    turn: Turn,
+    responding: RespondingFlag,
     reading: Deadline,
     writing: Deadline,
 }
 
-impl Timed {
+impl TimeoutIo {
     /// Wraps `io` with read and write timeouts, where `None` disables the timeout. Reads do not time out while `responding` is set.
-    pub fn new(io: BoxedIo, turn: Turn, read: Option<Duration>, write: Option<Duration>) -> Timed {
-        Timed { io, turn, reading: Deadline::new(read), writing: Deadline::new(write) }
+    pub fn new(io: BoxedIo, responding: RespondingFlag, read: Option<Duration>, write: Option<Duration>) -> TimeoutIo {
+        TimeoutIo { io, responding, reading: Deadline::new(read), writing: Deadline::new(write) }
     }
 }
 
@@ -218,40 +218,40 @@ impl Deadline {
     }
 
     /// Returns `result` if the operation is ready, and otherwise applies the timeout to it.
-    fn watch<T>(&mut self, outcome: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
-        if outcome.is_ready() {
+    fn apply<T>(&mut self, result: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+        if result.is_ready() {
             self.progress();
-            return outcome;
+            return result;
         }
         self.poll(cx).map(Err)
     }
 }
 
-impl AsyncRead for Timed {
+impl AsyncRead for TimeoutIo {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let outcome = Pin::new(&mut self.io).poll_read(cx, buffer);
-        if self.turn.is_ours() {
+        let result = Pin::new(&mut self.io).poll_read(cx, buffer);
+        if self.responding.is_set() {
             self.reading.progress();
-            return outcome;
+            return result;
         }
-        self.reading.watch(outcome, cx)
+        self.reading.apply(result, cx)
     }
 }
 
-impl AsyncWrite for Timed {
+impl AsyncWrite for TimeoutIo {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let outcome = Pin::new(&mut self.io).poll_write(cx, bytes);
-        self.writing.watch(outcome, cx)
+        let result = Pin::new(&mut self.io).poll_write(cx, bytes);
+        self.writing.apply(result, cx)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let outcome = Pin::new(&mut self.io).poll_flush(cx);
-        self.writing.watch(outcome, cx)
+        let result = Pin::new(&mut self.io).poll_flush(cx);
+        self.writing.apply(result, cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let outcome = Pin::new(&mut self.io).poll_shutdown(cx);
-        self.writing.watch(outcome, cx)
+        let result = Pin::new(&mut self.io).poll_shutdown(cx);
+        self.writing.apply(result, cx)
     }
 
     fn poll_write_vectored(
@@ -259,8 +259,8 @@ impl AsyncWrite for Timed {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let outcome = Pin::new(&mut self.io).poll_write_vectored(cx, parts);
-        self.writing.watch(outcome, cx)
+        let result = Pin::new(&mut self.io).poll_write_vectored(cx, parts);
+        self.writing.apply(result, cx)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -274,33 +274,33 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
-    async fn who_dials_while_a_name_is_looked_up_waits_for_the_same_answer() {
+    async fn concurrent_dials_share_dns_lookup() {
         let name = ("localhost".to_owned(), 2380);
-        let first = look_up(name.clone());
-        let second = addresses(name.clone()).await.unwrap();
+        let first = spawn_lookup(name.clone());
+        let second = resolve(name.clone()).await.unwrap();
         assert!(second.iter().all(|address| address.ip().is_loopback() && address.port() == 2380), "{second:?}");
         assert_eq!(first.borrow().clone(), Some(Ok(second)));
         assert!(!LOOKUPS.lock().contains_key(&name));
     }
 
     #[tokio::test]
-    async fn a_lookup_that_was_given_up_is_made_anew() {
+    async fn canceled_lookup_is_retried() {
         let name = ("localhost".to_owned(), 2379);
         LOOKUPS.lock().insert(name.clone(), watch::channel(None).1);
-        assert!(addresses(name.clone()).await.is_err());
-        assert!(!addresses(name).await.unwrap().is_empty());
+        assert!(resolve(name.clone()).await.is_err());
+        assert!(!resolve(name).await.unwrap().is_empty());
     }
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn timed(capacity: usize) -> (Timed, tokio::io::DuplexStream, Turn) {
-        let (ours, theirs) = tokio::io::duplex(capacity);
-        let turn = Turn::default();
-        (Timed::new(Box::new(ours), turn.clone(), Some(IO_TIMEOUT), Some(IO_TIMEOUT)), theirs, turn)
+    fn timed(capacity: usize) -> (TimeoutIo, tokio::io::DuplexStream, RespondingFlag) {
+        let (local, remote) = tokio::io::duplex(capacity);
+        let responding = RespondingFlag::default();
+        (TimeoutIo::new(Box::new(local), responding.clone(), Some(IO_TIMEOUT), Some(IO_TIMEOUT)), remote, responding)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn reads_fail_after_five_silent_seconds() {
+    async fn read_times_out_after_five_idle_seconds() {
         let (mut timed, mut other, _) = timed(8);
         for _ in 0..3 {
             other.write_all(b"x").await.unwrap();
@@ -313,19 +313,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_reader_that_is_not_read_from_is_given_up() {
+    async fn write_times_out_when_peer_stops_reading() {
         let (mut timed, other, _) = timed(8);
         assert_eq!(timed.write_all(&[0; 9]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         drop(other);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_is_no_fault_while_it_is_our_turn() {
-        let (mut timed, mut other, turn) = timed(8);
-        let ours = turn.ours();
+    async fn read_timeout_is_suspended_while_responding() {
+        let (mut timed, mut other, responding) = timed(8);
+        let guard = responding.set();
         let waited = tokio::time::timeout(60 * SECOND, timed.read_u8()).await;
         assert!(waited.is_err());
-        drop(ours);
+        drop(guard);
         other.write_all(b"x").await.unwrap();
         assert_eq!(timed.read_u8().await.unwrap(), b'x');
         assert_eq!(timed.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);

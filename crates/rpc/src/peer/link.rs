@@ -3,7 +3,7 @@
 use super::check::{CLUSTER_ID_MISMATCH, hex};
 use super::metrics::Meter;
 use super::transport::Shared;
-use super::url::{Picker, Url};
+use super::url::{UrlPicker, Url};
 use api::raft::MessageType;
 use parking_lot::Mutex;
 use std::fmt;
@@ -15,7 +15,7 @@ use std::time::Instant;
 pub(crate) struct Link {
     pub id: u64,
     pub shared: Arc<Shared>,
-    pub picker: Picker,
+    pub picker: UrlPicker,
     pub meter: Arc<Meter>,
     /// When the peer became active, or `None` while it is inactive.
     since: Mutex<Option<Instant>>,
@@ -27,8 +27,8 @@ pub(crate) struct Link {
 
 impl Link {
     pub fn new(shared: Arc<Shared>, id: u64, urls: Vec<Url>) -> Arc<Link> {
-        let meter = shared.meters.of(id);
-        let picker = Picker::new(urls);
+        let meter = shared.meters.for_peer(id);
+        let picker = UrlPicker::new(urls);
         let (since, dropping, mismatched) = (Mutex::default(), AtomicBool::default(), AtomicBool::default());
         Arc::new(Link { id, shared, picker, meter, since, dropping, mismatched })
     }
@@ -42,17 +42,17 @@ impl Link {
         let mut since = self.since.lock();
         if since.is_none() {
             *since = Some(Instant::now());
-            self.meter.active.up();
+            self.meter.active.inc();
             tracing::info!(peer_id = %hex(self.id), "peer became active");
         }
     }
 
     /// Marks the peer as inactive after a failed dial, read or write.
-    pub fn deactivate(&self, action: &str, source: &str, why: impl fmt::Display) {
-        let error = format!("failed to {action} {} on {source} ({why})", hex(self.id));
+    pub fn deactivate(&self, action: &str, source: &str, cause: impl fmt::Display) {
+        let error = format!("failed to {action} {} on {source} ({cause})", hex(self.id));
         if self.since.lock().take().is_some() {
-            self.meter.active.down();
-            self.meter.disconnected.up();
+            self.meter.active.dec();
+            self.meter.disconnected.inc();
             tracing::warn!(peer_id = %hex(self.id), error, "peer became inactive (message send to peer failed)");
         } else {
             tracing::debug!(peer_id = %hex(self.id), error, "peer deactivated again");
@@ -60,7 +60,7 @@ impl Link {
     }
 
     /// Logs, once, that the peer rejects requests because of a cluster ID mismatch or an incompatible version.
-    pub fn mismatched(&self, error: &str) {
+    pub fn log_mismatch(&self, error: &str) {
         if self.mismatched.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -75,15 +75,15 @@ impl Link {
     }
 
     /// Resets the active peer gauge when the peer is removed.
-    pub fn forget(&self) {
+    pub fn clear_active(&self) {
         if self.since.lock().take().is_some() {
-            self.meter.active.down();
+            self.meter.active.dec();
         }
     }
 
     /// Records that a message was dropped because its queue was full.
-    pub fn dropped(&self, message_type: MessageType) {
-        self.meter.sent_failures.up();
+    pub fn record_dropped(&self, message_type: MessageType) {
+        self.meter.sent_failures.inc();
         if !self.dropping.swap(true, Ordering::Relaxed) {
             let active = self.active_since().is_some();
             tracing::warn!(
@@ -97,7 +97,7 @@ impl Link {
         }
     }
 
-    pub fn queued(&self) {
+    pub fn record_queued(&self) {
         if self.dropping.load(Ordering::Relaxed) {
             self.dropping.store(false, Ordering::Relaxed);
         }

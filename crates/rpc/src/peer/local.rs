@@ -6,7 +6,7 @@ use std::io;
 use tokio::sync::oneshot;
 
 /// Receives an asynchronous result from the member. A dropped sender means that the member stopped.
-pub type Awaited<T> = oneshot::Receiver<T>;
+pub type ReplyReceiver<T> = oneshot::Receiver<T>;
 
 /// The IDs and URLs that identify the local member to its peers. They are fixed for the lifetime of the transport.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub struct LeaseInfo {
 
 /// The error of a lease request that another member forwarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LeaseRefusal {
+pub enum ForwardedLeaseError {
     NotFound,
     /// This member is not the leader.
     NotPrimary,
@@ -66,7 +66,7 @@ pub enum LeaseRefusal {
 /// The operations of the local member that the peer transport uses.
 ///
 /// Methods are called on the peer thread or from a [`Transport`](super::Transport) method, and **must not block**: they enqueue work or read published state. The exception is [`DbSnapshotSink`], which is used on a blocking thread.
-pub trait Local: Send + Sync + 'static {
+pub trait LocalMember: Send + Sync + 'static {
     /// Returns the member's identity. Called once at startup.
     fn identity(&self) -> Identity;
 
@@ -74,7 +74,7 @@ pub trait Local: Send + Sync + 'static {
     fn receive(&self, message: Message) -> bool;
 
     /// Delivers a message received by POST, whose sender waits until raft has accepted it. An error is logged and, for a raft snapshot, also returned to the sender.
-    fn process(&self, message: Message) -> Awaited<Result<(), String>>;
+    fn process(&self, message: Message) -> ReplyReceiver<Result<(), String>>;
 
     /// Reports that a message to member `id` could not be delivered.
     fn report_unreachable(&self, id: u64);
@@ -85,10 +85,10 @@ pub trait Local: Send + Sync + 'static {
     /// Returns whether member `id` has been removed from the cluster. This is called for every message, so it must be fast.
     ///
     /// It must never return `true` for an ID that is merely unknown, because the resulting response makes that member shut down.
-    fn removed(&self, id: u64) -> bool;
+    fn is_removed(&self, id: u64) -> bool;
 
     /// Called once when a peer reports that this member was permanently removed from the cluster. The member must stop.
-    fn was_removed(&self);
+    fn on_removed(&self);
 
     /// Returns all cluster members, sorted by ID.
     fn members(&self) -> Vec<MemberInfo>;
@@ -97,29 +97,29 @@ pub trait Local: Send + Sync + 'static {
     fn versions(&self) -> (String, String);
 
     /// Promotes a learner to a voter and returns the member list. `token` is the client's auth token for the permission check.
-    fn promote(&self, id: u64, token: Option<String>) -> Awaited<Result<Vec<MemberInfo>, api::Error>>;
+    fn promote(&self, id: u64, token: Option<String>) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>>;
 
     /// Computes the KV hash at `revision`, where 0 means the current revision.
-    fn hash_kv(&self, revision: i64) -> Awaited<Result<HashKv, api::Error>>;
+    fn hash_kv(&self, revision: i64) -> ReplyReceiver<Result<HashKv, api::Error>>;
 
     /// Waits until the committed entries are applied, then renews a lease and returns its TTL in seconds.
-    fn renew_lease(&self, id: i64) -> Awaited<Result<i64, LeaseRefusal>>;
+    fn renew_lease(&self, id: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>>;
 
     /// Waits until the committed entries are applied, then returns a lease's TTL and optionally its keys.
-    fn lease_time_to_live(&self, id: i64, keys: bool) -> Awaited<Result<LeaseInfo, LeaseRefusal>>;
+    fn lease_time_to_live(&self, id: i64, keys: bool) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>>;
 
     /// Returns whether a downgrade is in progress, after a linearizable read. An error message is sent to the requesting peer.
-    fn downgrade_enabled(&self) -> Awaited<Result<bool, String>>;
+    fn downgrade_enabled(&self) -> ReplyReceiver<Result<bool, String>>;
 
     /// Opens a sink for the database snapshot that accompanies a MsgSnap. Called on a thread that may block.
     ///
     /// # Errors
     /// Fails if the database snapshot cannot be stored. The error is returned to the sender.
-    fn receive_image(&self, message: &Message) -> io::Result<Box<dyn ImageSink>>;
+    fn receive_db_snapshot(&self, message: &Message) -> io::Result<Box<dyn DbSnapshotSink>>;
 }
 
 /// Stores an incoming database snapshot in a temporary file. Used on a thread that may block.
-pub trait ImageSink: Send {
+pub trait DbSnapshotSink: Send {
     /// Appends `bytes` to the database snapshot.
     ///
     /// # Errors
@@ -138,7 +138,7 @@ pub trait ImageSink: Send {
 
 /// A database snapshot to send to a peer. When the transfer succeeds or fails, it is dropped on a thread that may block.
 #[expect(clippy::len_without_is_empty, reason = "a database snapshot is never empty")]
-pub trait Image: Send + Sync + 'static {
+pub trait DbSnapshotSource: Send + Sync + 'static {
     /// Returns the size in bytes, which must not change.
     fn len(&self) -> u64;
 

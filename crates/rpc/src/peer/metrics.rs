@@ -58,11 +58,11 @@ impl Count {
         self.0.fetch_add(n as u64, Ordering::Relaxed);
     }
 
-    pub fn up(&self) {
+    pub fn inc(&self) {
         self.add(1);
     }
 
-    pub fn down(&self) {
+    pub fn dec(&self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 
@@ -88,10 +88,10 @@ impl Histogram {
         std::iter::successors(Some(self.first), |bound| Some(*bound * 2)).take(self.counts.len() - 1)
     }
 
-    pub fn observe(&self, took: Duration) {
-        let bucket = self.bounds().take_while(|bound| took > *bound).count();
-        self.counts[bucket].up();
-        self.sum_micros.add(usize::try_from(took.as_micros()).unwrap_or(usize::MAX));
+    pub fn observe(&self, duration: Duration) {
+        let bucket = self.bounds().take_while(|bound| duration > *bound).count();
+        self.counts[bucket].inc();
+        self.sum_micros.add(usize::try_from(duration.as_micros()).unwrap_or(usize::MAX));
     }
 
     fn read(&self) -> Distribution {
@@ -175,7 +175,7 @@ impl Meter {
 pub(crate) struct Meters(Mutex<BTreeMap<u64, Arc<Meter>>>);
 
 impl Meters {
-    pub fn of(&self, id: u64) -> Arc<Meter> {
+    pub fn for_peer(&self, id: u64) -> Arc<Meter> {
         let mut meters = self.0.lock();
         let id = if meters.len() < METERS_MAX || meters.contains_key(&id) { id } else { 0 };
         meters.entry(id).or_default().clone()
@@ -203,10 +203,10 @@ mod tests {
     }
 
     #[test]
-    fn ids_from_outside_cannot_fill_the_memory() {
+    fn number_of_tracked_peer_ids_is_bounded() {
         let meters = Meters::default();
         for id in 1..3000 {
-            meters.of(id).received_bytes.up();
+            meters.for_peer(id).received_bytes.inc();
         }
         let read = meters.read();
         assert_eq!(read.len(), METERS_MAX + 1);

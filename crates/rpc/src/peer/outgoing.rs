@@ -15,7 +15,7 @@ pub(crate) fn select(messages: Vec<Message>) -> Vec<Message> {
             if is_acknowledgement(m) && !covered {
                 later.push((m.to, m.term, m.index));
             }
-            leaves(m) && !covered
+            is_sendable(m) && !covered
         })
         .collect();
     kept.reverse();
@@ -31,16 +31,16 @@ fn covers(later: &[(u64, u64, u64)], m: &Message) -> bool {
 }
 
 /// Returns whether `m` may be sent to a peer.
-fn leaves(m: &Message) -> bool {
+fn is_sendable(m: &Message) -> bool {
     if m.to == 0 || is_local(m.kind) {
         return false;
     }
     // A Go etcd member panics when it applies a ConfChangeV2 entry.
-    let deadly = m.entries.iter().any(|e| e.kind == EntryKind::ConfChangeV2);
-    if deadly {
+    let has_conf_change_v2 = m.entries.iter().any(|e| e.kind == EntryKind::ConfChangeV2);
+    if has_conf_change_v2 {
         tracing::error!(message_type = ?m.kind, "dropped Raft message with a ConfChangeV2 entry, because Go etcd members would panic on it");
     }
-    !deadly
+    !has_conf_change_v2
 }
 
 /// Returns whether messages of this type are internal to a member and never sent.
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_acknowledgement_of_a_term_leaves() {
+    fn superseded_acks_are_dropped() {
         let ack = |to, term, index| message(T::MsgAppResp, to, term, index);
         let reject = Message { reject: true, ..ack(2, 5, 9) };
         let beat = message(T::MsgHeartbeatResp, 2, 5, 0);
@@ -85,10 +85,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_local_or_deadly_stays() {
+    fn local_and_conf_change_v2_messages_are_not_sent() {
         let v2 = Entry { kind: EntryKind::ConfChangeV2, ..Entry::default() };
-        let deadly = Message { entries: vec![v2], ..message(T::MsgApp, 2, 1, 1) };
-        let batch = vec![message(T::MsgHup, 2, 0, 0), message(T::MsgStorageAppend, 2, 1, 0), deadly];
+        let unsupported = Message { entries: vec![v2], ..message(T::MsgApp, 2, 1, 1) };
+        let batch = vec![message(T::MsgHup, 2, 0, 0), message(T::MsgStorageAppend, 2, 1, 0), unsupported];
         assert_eq!(select(batch), vec![]);
         assert_eq!(select(vec![message(T::MsgApp, 0, 1, 1)]), vec![]);
         for kind in [T::MsgApp, T::MsgProp, T::MsgTimeoutNow, T::MsgTransferLeader, T::MsgReadIndex, T::MsgSnap] {

@@ -1,7 +1,7 @@
 //! Sends each raft message as a separate `POST /raft`. This is the fallback while no stream is connected (rafthttp's `pipeline.go`).
 
 use super::check::{CLUSTER_ID_MISMATCH, INCOMPATIBLE_VERSION, MISMATCH_MEMBER};
-use super::http::{ANSWER_MAX, Line, Sending, whole};
+use super::http::{RESPONSE_MAX, HttpClient, OutgoingBody, read_body};
 use super::link::Link;
 use super::url::Url;
 use api::raft::{Message, MessageType};
@@ -19,50 +19,50 @@ pub(crate) const QUEUE: usize = 64;
 /// Maximum number of concurrent pipeline requests per peer (Go etcd's `connPerPipeline`).
 const CONNECTIONS: usize = 4;
 /// Timeout for the response to a POST. Go etcd has none, so a proposal sent to a member without a leader can occupy a connection indefinitely.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The error of a POST to a peer.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Failed {
+pub(crate) enum PostError {
     /// The peer responded with status 403: this member was removed from the cluster.
     Removed,
     Other(String),
 }
 
-impl std::fmt::Display for Failed {
+impl std::fmt::Display for PostError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Failed::Removed => f.write_str("the member has been permanently removed from the cluster"),
-            Failed::Other(why) => f.write_str(why),
+            PostError::Removed => f.write_str("the member has been permanently removed from the cluster"),
+            PostError::Other(err) => f.write_str(err),
         }
     }
 }
 
-impl From<String> for Failed {
-    fn from(why: String) -> Self {
-        Failed::Other(why)
+impl From<String> for PostError {
+    fn from(err: String) -> Self {
+        PostError::Other(err)
     }
 }
 
 /// Returns the worker futures of a pipeline, which run until they are aborted.
 pub(crate) fn start(link: &Arc<Link>, queue: mpsc::Receiver<Message>) -> Vec<impl Future<Output = ()> + use<>> {
     let queue = Arc::new(Mutex::new(queue));
-    (0..CONNECTIONS).map(|_| work(link.clone(), queue.clone())).collect()
+    (0..CONNECTIONS).map(|_| run_worker(link.clone(), queue.clone())).collect()
 }
 
-async fn work(link: Arc<Link>, queue: Arc<Mutex<mpsc::Receiver<Message>>>) {
-    let mut line = Line::new(link.shared.dialer.clone(), None, None);
+async fn run_worker(link: Arc<Link>, queue: Arc<Mutex<mpsc::Receiver<Message>>>) {
+    let mut client = HttpClient::new(link.shared.dialer.clone(), None, None);
     loop {
         let Some(message) = queue.lock().await.recv().await else { return };
         let url = link.picker.pick();
-        match post(&link, &mut line, &url, &message).await {
-            Ok(bytes) => sent(&link, &message, bytes),
-            Err(why) => failed(&link, &url, &message, &why),
+        match post(&link, &mut client, &url, &message).await {
+            Ok(bytes) => on_sent(&link, &message, bytes),
+            Err(err) => on_failure(&link, &url, &message, &err),
         }
     }
 }
 
-fn sent(link: &Link, message: &Message, bytes: usize) {
+fn on_sent(link: &Link, message: &Message, bytes: usize) {
     link.activate();
     link.meter.sent_bytes.add(bytes);
     if message.kind == MessageType::MsgSnap {
@@ -70,13 +70,13 @@ fn sent(link: &Link, message: &Message, bytes: usize) {
     }
 }
 
-fn failed(link: &Link, url: &Url, message: &Message, why: &Failed) {
+fn on_failure(link: &Link, url: &Url, message: &Message, err: &PostError) {
     link.picker.unreachable(url);
-    if *why == Failed::Removed {
-        link.shared.was_removed();
+    if *err == PostError::Removed {
+        link.shared.on_removed();
     }
-    link.deactivate("write", "pipeline", why);
-    link.meter.sent_failures.up();
+    link.deactivate("write", "pipeline", err);
+    link.meter.sent_failures.inc();
     link.shared.local.report_unreachable(message.to);
     if message.kind == MessageType::MsgSnap {
         link.shared.local.report_snapshot(message.to, false);
@@ -84,57 +84,57 @@ fn failed(link: &Link, url: &Url, message: &Message, why: &Failed) {
 }
 
 /// Posts `message` to `url` and returns the number of bytes sent.
-async fn post(link: &Link, line: &mut Line, url: &Url, message: &Message) -> Result<usize, Failed> {
+async fn post(link: &Link, client: &mut HttpClient, url: &Url, message: &Message) -> Result<usize, PostError> {
     let body = Bytes::from(message.encode());
     let len = body.len();
-    let request = request(link, "/raft", "application/protobuf", Sending::whole(body));
+    let request = request(link, "/raft", "application/protobuf", OutgoingBody::full(body));
     let exchange = async {
-        let response = line.ask(url, request).await?;
-        verdict(link, url, response).await
+        let response = client.send(url, request).await?;
+        check_post_response(link, url, response).await
     };
-    match timeout(ANSWER_TIMEOUT, exchange).await {
-        Ok(outcome) => outcome.map(|()| len),
+    match timeout(RESPONSE_TIMEOUT, exchange).await {
+        Ok(result) => result.map(|()| len),
         Err(_) => {
-            line.close();
-            Err(Failed::Other(format!("no response from peer within {} s", ANSWER_TIMEOUT.as_secs())))
+            client.close();
+            Err(PostError::Other(format!("no response from peer within {} s", RESPONSE_TIMEOUT.as_secs())))
         }
     }
 }
 
 /// Builds a POST request with the headers that identify this member.
-pub(crate) fn request(link: &Link, path: &'static str, content_type: &'static str, body: Sending) -> Request<Sending> {
+pub(crate) fn request(link: &Link, path: &'static str, content_type: &'static str, body: OutgoingBody) -> Request<OutgoingBody> {
     let mut request = Request::new(body);
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::from_static(path);
-    request.headers_mut().extend(link.shared.signature.clone());
+    request.headers_mut().extend(link.shared.identity_headers.clone());
     request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     request
 }
 
 /// Converts the response to a POST into a result (rafthttp's `checkPostResponse`).
-pub(crate) async fn verdict(link: &Link, url: &Url, response: Response<Incoming>) -> Result<(), Failed> {
+pub(crate) async fn check_post_response(link: &Link, url: &Url, response: Response<Incoming>) -> Result<(), PostError> {
     let status = response.status();
-    let body = whole(response.into_body(), ANSWER_MAX).await?;
+    let body = read_body(response.into_body(), RESPONSE_MAX).await?;
     match status {
         StatusCode::NO_CONTENT => Ok(()),
         // A different member now has that address, perhaps replacing a removed one. This does not mean that the local member was removed.
         StatusCode::FORBIDDEN if String::from_utf8_lossy(&body).contains(MISMATCH_MEMBER) => {
-            Err(Failed::Other(MISMATCH_MEMBER.to_owned()))
+            Err(PostError::Other(MISMATCH_MEMBER.to_owned()))
         }
-        StatusCode::FORBIDDEN => Err(Failed::Removed),
-        StatusCode::PRECONDITION_FAILED => Err(Failed::Other(precondition(link, &body))),
-        other => Err(Failed::Other(format!("unexpected http status {other} while posting to {url}"))),
+        StatusCode::FORBIDDEN => Err(PostError::Removed),
+        StatusCode::PRECONDITION_FAILED => Err(PostError::Other(precondition_error(link, &body))),
+        other => Err(PostError::Other(format!("unexpected http status {other} while posting to {url}"))),
     }
 }
 
 /// Returns the error message for a 412 response, and logs a version or cluster ID mismatch.
-pub(crate) fn precondition(link: &Link, body: &[u8]) -> String {
+pub(crate) fn precondition_error(link: &Link, body: &[u8]) -> String {
     let text = String::from_utf8_lossy(body);
     let text = text.trim_end_matches('\n');
     let known = text == INCOMPATIBLE_VERSION || text == CLUSTER_ID_MISMATCH;
     if !known {
         return format!("unhandled error {text:?} when precondition failed");
     }
-    link.mismatched(text);
+    link.log_mismatch(text);
     text.to_owned()
 }

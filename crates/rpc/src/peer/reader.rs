@@ -8,11 +8,11 @@
 //!      └─ anything else ─► next URL ─────────────────────────────┘
 //! ```
 
-use super::check::{hex, serves_streams};
-use super::codec::{AppDecoder, Broken, Frame, MessageDecoder};
-use super::http::{ANSWER_MAX, Line, Sending, chunk, text, whole};
+use super::check::{hex, supports_streams};
+use super::codec::{AppDecoder, CodecError, Frame, MessageDecoder};
+use super::http::{RESPONSE_MAX, HttpClient, OutgoingBody, next_chunk, format_error, read_body};
 use super::link::Link;
-use super::pipeline::precondition;
+use super::pipeline::precondition_error;
 use super::stream::Kind;
 use super::url::Url;
 use api::raft::Message;
@@ -27,15 +27,15 @@ use tokio::time::Instant;
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The reason why a stream could not be opened.
-enum Undialled {
+enum DialError {
     /// The peer's version does not support this stream type. This does not mark the peer as inactive.
     Unsupported,
     Failed(String),
 }
 
-impl From<String> for Undialled {
-    fn from(why: String) -> Self {
-        Undialled::Failed(why)
+impl From<String> for DialError {
+    fn from(err: String) -> Self {
+        DialError::Failed(err)
     }
 }
 
@@ -45,8 +45,8 @@ pub(crate) async fn run(link: Arc<Link>, kind: Kind) {
         let begin = Instant::now();
         match dial(&link, kind).await {
             Ok(body) => serve(&link, kind, body).await,
-            Err(Undialled::Unsupported) => {}
-            Err(Undialled::Failed(why)) => link.deactivate("dial", kind.name(), why),
+            Err(DialError::Unsupported) => {}
+            Err(DialError::Failed(err)) => link.deactivate("dial", kind.name(), err),
         }
         tokio::time::sleep_until(begin + DIAL_INTERVAL).await;
     }
@@ -62,8 +62,8 @@ async fn serve(link: &Link, kind: Kind, body: Incoming) {
         remote_peer_id,
         "established TCP streaming connection with remote peer"
     );
-    let outcome = read(link, kind, body).await;
-    let error = outcome.as_ref().err().map_or("EOF", String::as_str);
+    let result = read(link, kind, body).await;
+    let error = result.as_ref().err().map_or("EOF", String::as_str);
     tracing::warn!(
         stream_reader_type,
         local_member_id,
@@ -71,58 +71,58 @@ async fn serve(link: &Link, kind: Kind, body: Incoming) {
         error,
         "lost TCP streaming connection with remote peer"
     );
-    if let Err(why) = outcome {
-        link.deactivate("read", kind.name(), why);
+    if let Err(err) = result {
+        link.deactivate("read", kind.name(), err);
     }
 }
 
 // Dialing
 
-async fn dial(link: &Link, kind: Kind) -> Result<Incoming, Undialled> {
+async fn dial(link: &Link, kind: Kind) -> Result<Incoming, DialError> {
     let url = link.picker.pick();
-    let outcome = exchange(link, kind, &url).await;
-    if outcome.is_err() {
+    let result = exchange(link, kind, &url).await;
+    if result.is_err() {
         link.picker.unreachable(&url);
     }
-    outcome
+    result
 }
 
-async fn exchange(link: &Link, kind: Kind, url: &Url) -> Result<Incoming, Undialled> {
-    let mut line = Line::timed(link.shared.dialer.clone(), link.shared.timeouts);
-    let response = line.ask(url, request(link, kind)?).await?;
-    match serves_streams(response.headers()) {
+async fn exchange(link: &Link, kind: Kind, url: &Url) -> Result<Incoming, DialError> {
+    let mut client = HttpClient::with_timeouts(link.shared.dialer.clone(), link.shared.timeouts);
+    let response = client.send(url, request(link, kind)?).await?;
+    match supports_streams(response.headers()) {
         Some(true) => {}
-        Some(false) => return Err(Undialled::Unsupported),
-        None => return Err(Undialled::Failed("peer sent an invalid X-Server-Version header".to_owned())),
+        Some(false) => return Err(DialError::Unsupported),
+        None => return Err(DialError::Failed("peer sent an invalid X-Server-Version header".to_owned())),
     }
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
-        _ => Err(refusal(link, response).await.into()),
+        _ => Err(handle_error_response(link, response).await.into()),
     }
 }
 
-fn request(link: &Link, kind: Kind) -> Result<Request<Sending>, String> {
+fn request(link: &Link, kind: Kind) -> Result<Request<OutgoingBody>, String> {
     let path = format!("{}/{:x}", kind.path(), link.shared.identity.member);
-    let mut request = Request::new(Sending::nothing());
+    let mut request = Request::new(OutgoingBody::empty());
     *request.uri_mut() = Uri::try_from(path).map_err(|e| e.to_string())?;
-    request.headers_mut().extend(link.shared.signature.clone());
+    request.headers_mut().extend(link.shared.identity_headers.clone());
     let to = HeaderValue::from_str(&hex(link.id)).map_err(|e| e.to_string())?;
     request.headers_mut().insert(super::check::RAFT_TO, to);
     Ok(request)
 }
 
-async fn refusal(link: &Link, response: Response<Incoming>) -> String {
+async fn handle_error_response(link: &Link, response: Response<Incoming>) -> String {
     match response.status() {
         StatusCode::GONE => {
-            link.shared.was_removed();
+            link.shared.on_removed();
             "the member has been permanently removed from the cluster".to_owned()
         }
         StatusCode::NOT_FOUND => {
             format!("peer {} failed to find local node {:x}", hex(link.id), link.shared.identity.member)
         }
-        StatusCode::PRECONDITION_FAILED => match whole(response.into_body(), ANSWER_MAX).await {
-            Ok(body) => precondition(link, &body),
-            Err(why) => why,
+        StatusCode::PRECONDITION_FAILED => match read_body(response.into_body(), RESPONSE_MAX).await {
+            Ok(body) => precondition_error(link, &body),
+            Err(err) => err,
         },
         other => format!("unhandled http status {}", other.as_u16()),
     }
@@ -150,7 +150,7 @@ impl Decoder {
         }
     }
 
-    fn next(&mut self) -> Result<Option<Frame>, Broken> {
+    fn next(&mut self) -> Result<Option<Frame>, CodecError> {
         match self {
             Decoder::App(decoder) => decoder.next(),
             Decoder::Message(decoder) => decoder.next(),
@@ -161,8 +161,8 @@ impl Decoder {
 /// Decodes and delivers messages. Returns `Ok` when the peer ends the stream.
 async fn read(link: &Link, kind: Kind, mut body: Incoming) -> Result<(), String> {
     let mut decoder = Decoder::new(link, kind);
-    while let Some(data) = chunk(&mut body).await {
-        let data = data.map_err(|e| text(&e))?;
+    while let Some(data) = next_chunk(&mut body).await {
+        let data = data.map_err(|e| format_error(&e))?;
         link.meter.received_bytes.add(data.len());
         // Incoming data shows that the peer is active, even if a POST to it failed in the meantime.
         link.activate();
@@ -179,12 +179,12 @@ async fn read(link: &Link, kind: Kind, mut body: Incoming) -> Result<(), String>
 
 fn deliver(link: &Link, message: Message) {
     let (kind, from) = (message.kind, message.from);
-    if let Err(why) = link.shared.admit(&message) {
-        tracing::warn!(message_type = ?kind, from = %hex(from), error = why, "failed to process Raft message");
+    if let Err(err) = link.shared.admit(&message) {
+        tracing::warn!(message_type = ?kind, from = %hex(from), error = err, "failed to process Raft message");
         return;
     }
     if !link.shared.local.receive(message) {
-        link.meter.received_failures.up();
+        link.meter.received_failures.inc();
         tracing::debug!(
             message_type = ?kind,
             from = %hex(from),

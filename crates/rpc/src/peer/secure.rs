@@ -1,52 +1,52 @@
 //! TLS for peer connections. ALPN is not used, because this transport supports only HTTP/1 and a peer would pick `h2` if it were offered.
 
-use super::io::{Acceptor, BoxedIo, Connecting, Connector, plain, tcp, tcp_to};
+use super::io::{Acceptor, BoxedIo, Connecting, Connector, connect_plain, tcp, tcp_to};
 use super::url::{Scheme, Url};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
-use tls::{Client, Live, NamesOf, Pace, Rejected, Server, check_address};
+use tls::{Client, CertStore, ReverseLookup, HandshakeLimiter, Rejected, Server, check_address};
 use tokio::net::UnixStream;
 
 /// Connects to peers with or without TLS, depending on the URL scheme.
 #[derive(Debug)]
-pub struct Dial(Arc<Lazy>);
+pub struct PeerConnector(Arc<ConnectorState>);
 
 #[derive(Debug)]
-struct Lazy {
-    live: Arc<Live>,
+struct ConnectorState {
+    live: Arc<CertStore>,
     /// The local address to bind for outgoing connections.
     from: Option<IpAddr>,
     /// The TLS client. It is created on first use, because loading the system's root certificates reads many files.
     client: OnceLock<Result<Client, String>>,
 }
 
-impl Dial {
+impl PeerConnector {
     /// Creates a connector. Connections use `from` as their source address if it is set. Otherwise, the routing table selects one.
-    pub fn new(live: Arc<Live>, from: Option<IpAddr>) -> Dial {
-        Dial(Arc::new(Lazy { live, from, client: OnceLock::new() }))
+    pub fn new(live: Arc<CertStore>, from: Option<IpAddr>) -> PeerConnector {
+        PeerConnector(Arc::new(ConnectorState { live, from, client: OnceLock::new() }))
     }
 }
 
-impl Connector for Dial {
+impl Connector for PeerConnector {
     fn connect(&self, url: &Url) -> Connecting {
         let proxy = proxy_for(url);
         if !url.scheme.is_tls() && proxy.is_none() {
-            return plain(url, self.0.from);
+            return connect_plain(url, self.0.from);
         }
-        let (url, lazy) = (url.clone(), self.0.clone());
+        let (url, state) = (url.clone(), self.0.clone());
         Box::pin(async move {
             let raw: BoxedIo = match (proxy, url.scheme) {
                 (Some(proxy), _) => {
                     let failed = |e: io::Error| io::Error::new(e.kind(), format!("proxyconnect {}: {e}", proxy.host));
-                    lazy.connect_through(proxy, &url).await.map_err(failed)?
+                    state.connect_through(proxy, &url).await.map_err(failed)?
                 }
                 (None, Scheme::Unix | Scheme::Unixs) => Box::new(UnixStream::connect(&url.host).await?),
-                (None, Scheme::Http | Scheme::Https) => Box::new(tcp(&url, lazy.from).await?),
+                (None, Scheme::Http | Scheme::Https) => Box::new(tcp(&url, state.from).await?),
             };
             // The name of a Unix socket may also have the form `host:port`.
             let host = url.address().map_or(url.host.as_str(), |(host, _)| host);
-            if url.scheme.is_tls() { lazy.encrypt(host, raw).await } else { Ok(raw) }
+            if url.scheme.is_tls() { state.encrypt(host, raw).await } else { Ok(raw) }
         })
     }
 
@@ -55,10 +55,10 @@ impl Connector for Dial {
     }
 }
 
-impl Lazy {
+impl ConnectorState {
     async fn encrypt(&self, host: &str, raw: BoxedIo) -> io::Result<BoxedIo> {
         let client = self.client.get_or_init(|| Client::new(self.live.clone(), &[]));
-        let client = client.as_ref().map_err(|why| io::Error::other(why.clone()))?;
+        let client = client.as_ref().map_err(|err| io::Error::other(err.clone()))?;
         Ok(Box::new(client.connect(go::without_zone(host), raw).await.map_err(io::Error::other)?))
     }
 
@@ -99,36 +99,36 @@ fn is_socks(proxy: &go::Url) -> bool {
 }
 
 /// Accepts peer connections with TLS.
-pub struct Gate(Arc<Inner>);
+pub struct TlsAcceptor(Arc<Inner>);
 
 struct Inner {
     server: Server,
     /// If set, a client certificate must be valid for the address that the connection comes from.
-    addresses: Option<NamesOf>,
-    pace: Pace,
+    addresses: Option<ReverseLookup>,
+    limiter: HandshakeLimiter,
 }
 
-impl Gate {
+impl TlsAcceptor {
     /// Creates an acceptor that uses the reloadable certificates in `live`.
     ///
     /// # Errors
     /// Fails if there is no server certificate or no trusted CA.
-    pub fn new(live: Arc<Live>, addresses: Option<NamesOf>) -> Result<Gate, String> {
+    pub fn new(live: Arc<CertStore>, addresses: Option<ReverseLookup>) -> Result<TlsAcceptor, String> {
         let server = Server::new(live, &[])?;
-        Ok(Gate(Arc::new(Inner { server, addresses, pace: Pace::default() })))
+        Ok(TlsAcceptor(Arc::new(Inner { server, addresses, limiter: HandshakeLimiter::default() })))
     }
 }
 
-impl Acceptor for Gate {
+impl Acceptor for TlsAcceptor {
     fn accept(&self, raw: BoxedIo, remote: Option<SocketAddr>) -> Connecting {
         let inner = self.0.clone();
         Box::pin(async move {
-            let stream = inner.server.handshake(raw, &inner.pace).await.map_err(io::Error::other)?;
-            let shown = inner.addresses.as_ref().zip(tls::names_shown(&stream)).zip(remote);
-            if let Some(((names_of, names), remote)) = shown {
-                let switch = "--peer-skip-client-san-verification";
-                let verdict = check_address(&names, remote.ip(), names_of, switch).await;
-                verdict.map_err(|error| io::Error::other(Rejected::of(&stream, error)))?;
+            let stream = inner.server.handshake(raw, &inner.limiter).await.map_err(io::Error::other)?;
+            let presented = inner.addresses.as_ref().zip(tls::peer_cert_names(&stream)).zip(remote);
+            if let Some(((names_of, names), remote)) = presented {
+                let skip_flag = "--peer-skip-client-san-verification";
+                let result = check_address(&names, remote.ip(), names_of, skip_flag).await;
+                result.map_err(|error| io::Error::other(Rejected::after_handshake(&stream, error)))?;
             }
             Ok(Box::new(stream) as BoxedIo)
         })

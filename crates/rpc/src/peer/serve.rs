@@ -7,11 +7,11 @@
 //! ```
 //! Statuses 403 and 410 make the requesting member exit. They must only be used for removed members and misaddressed messages, never for an unknown sender or while the local member is not ready.
 
-use super::check::{CLUSTER_ID, PEER_URLS, Refusal, SERVER_FROM, compatible, parse_hex};
+use super::check::{CLUSTER_ID, PEER_URLS, CheckError, SERVER_FROM, compatible, parse_hex};
 use super::endpoints::PROMOTE;
-use super::guests::{Busy, Guest, Guests};
-use super::http::chunk;
-use super::io::{Acceptor, BoxedIo, OurTurn, Timed, Turn, set_up};
+use super::idle::{BusyGuard, TrackedConnection, IdleConnections};
+use super::http::next_chunk;
+use super::io::{Acceptor, BoxedIo, RespondingGuard, TimeoutIo, RespondingFlag, configure_socket};
 use super::stream::Outgoing;
 use super::transport::{Shared, Timeouts};
 use super::url::Url;
@@ -39,7 +39,7 @@ const CONNECTIONS_MAX: usize = 1024;
 /// Timeout for a TLS handshake, as in Go etcd.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying after a failed accept.
-const ACCEPT_BREATH: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Maximum total size in bytes of the request bodies being read on all connections. Beyond it, requests fail with `error reading raft message`.
 const BODIES_MAX: usize = 1 << 30;
 
@@ -47,14 +47,14 @@ const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
 /// An error that closes the connection without a response, as a panicking Go handler does.
 #[derive(Debug)]
-pub(crate) struct Cut;
+pub(crate) struct AbortConnection;
 
-impl std::fmt::Display for Cut {
+impl std::fmt::Display for AbortConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("connection aborted because of malformed request headers")
     }
 }
-impl std::error::Error for Cut {}
+impl std::error::Error for AbortConnection {}
 
 /// A TCP or Unix socket listener for peer connections.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl Listener {
         match self {
             Listener::Tcp(listener) => {
                 let (stream, remote) = listener.accept().await?;
-                set_up(&stream)?;
+                configure_socket(&stream)?;
                 // A dual-stack listener reports IPv4 clients with IPv4-mapped IPv6 addresses.
                 Ok((Box::new(stream), Some(SocketAddr::new(remote.ip().to_canonical(), remote.port()))))
             }
@@ -79,28 +79,28 @@ impl Listener {
 
 /// Accepts and serves peer connections until the task is aborted.
 pub(crate) async fn listen(shared: Arc<Shared>, listener: Listener, acceptor: Arc<dyn Acceptor>) {
-    let (slots, guests) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Guests::default());
+    let (slots, idle) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), IdleConnections::default());
     loop {
         match listener.accept().await {
             Ok((raw, remote)) => {
                 if slots.available_permits() == 0 {
-                    guests.send_one_away();
+                    idle.evict_oldest();
                 }
                 // The semaphore is never closed.
                 let Ok(slot) = slots.clone().acquire_owned().await else { return };
-                let (guest, sent_away) = guests.welcome();
-                let connection = connection(shared.clone(), acceptor.clone(), raw, remote, guest);
+                let (tracked, evicted) = idle.register();
+                let connection = connection(shared.clone(), acceptor.clone(), raw, remote, tracked);
                 tokio::spawn(async move {
                     tokio::select! {
                         () = connection => {}
-                        () = sent_away.notified() => {}
+                        () = evicted.notified() => {}
                     }
                     drop(slot);
                 });
             }
             Err(e) => {
                 tracing::warn!(error = %e, "failed to accept a peer connection");
-                tokio::time::sleep(ACCEPT_BREATH).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -111,11 +111,11 @@ async fn connection(
     acceptor: Arc<dyn Acceptor>,
     raw: BoxedIo,
     remote: Option<SocketAddr>,
-    guest: Arc<Guest>,
+    tracked: Arc<TrackedConnection>,
 ) {
     let from = remote.map_or_else(|| "unix".to_owned(), |address| address.to_string());
-    let outcome = match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(raw, remote)).await {
-        Ok(Ok(io)) => serve(shared, io, guest).await,
+    let result = match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(raw, remote)).await {
+        Ok(Ok(io)) => serve(shared, io, tracked).await,
         Ok(Err(e)) => {
             match e.get_ref().and_then(|inner| inner.downcast_ref::<tls::Rejected>()) {
                 Some(rejected) => rejected.log("peer", &from),
@@ -125,24 +125,24 @@ async fn connection(
         }
         Err(_) => Err("handshake timed out".to_owned()),
     };
-    if let Err(why) = outcome {
-        tracing::debug!(remote_addr = from, error = why, "peer connection ended");
+    if let Err(err) = result {
+        tracing::debug!(remote_addr = from, error = err, "peer connection ended");
     }
 }
 
 /// Serves a single connection that does not count against any listener's limit.
 pub(crate) async fn serve_one(shared: Arc<Shared>, io: BoxedIo) -> Result<(), String> {
-    serve(shared, io, Guests::default().welcome().0).await
+    serve(shared, io, IdleConnections::default().register().0).await
 }
 
 /// Serves one connection until it closes.
-async fn serve(shared: Arc<Shared>, io: BoxedIo, guest: Arc<Guest>) -> Result<(), String> {
-    let turn = Turn::default();
+async fn serve(shared: Arc<Shared>, io: BoxedIo, tracked: Arc<TrackedConnection>) -> Result<(), String> {
+    let responding = RespondingFlag::default();
     let Timeouts { read, write } = shared.timeouts;
-    let io = TokioIo::new(Timed::new(io, turn.clone(), Some(read), Some(write)));
+    let io = TokioIo::new(TimeoutIo::new(io, responding.clone(), Some(read), Some(write)));
     let service = service_fn(move |request| {
-        Visit { shared: shared.clone(), turn: turn.clone(), ours: None, guest: guest.clone(), busy: None }
-            .answer(request)
+        RequestHandler { shared: shared.clone(), responding: responding.clone(), responding_guard: None, tracked: tracked.clone(), busy: None }
+            .handle(request)
     });
     http1::Builder::new()
         .timer(TokioTimer::new())
@@ -150,37 +150,37 @@ async fn serve(shared: Arc<Shared>, io: BoxedIo, guest: Arc<Guest>) -> Result<()
         .title_case_headers(true)
         .serve_connection(io, service)
         .await
-        .map_err(|e| super::http::text(&e))
+        .map_err(|e| super::http::format_error(&e))
 }
 
 // Requests
 
 /// The state for handling one request on the peer port.
-pub(crate) struct Visit {
+pub(crate) struct RequestHandler {
     pub shared: Arc<Shared>,
-    turn: Turn,
+    responding: RespondingFlag,
     /// Suspends the read timeout. Set once the request has been read.
-    ours: Option<OurTurn>,
-    guest: Arc<Guest>,
-    busy: Option<Busy>,
+    responding_guard: Option<RespondingGuard>,
+    tracked: Arc<TrackedConnection>,
+    busy: Option<BusyGuard>,
 }
 
-impl Visit {
-    async fn answer(mut self, request: Request<Incoming>) -> Result<Answer, Cut> {
+impl RequestHandler {
+    async fn handle(mut self, request: Request<Incoming>) -> Result<PeerResponse, AbortConnection> {
         if request.body().is_end_stream() {
-            self.begin_turn();
+            self.start_responding();
         }
-        let answer = self.dispatch(request).await?;
-        let held = (self.ours.take(), self.busy.take());
-        Ok(answer.map(|body| Body { _held: held, ..body }))
+        let response = self.dispatch(request).await?;
+        let guards = (self.responding_guard.take(), self.busy.take());
+        Ok(response.map(|body| Body { _guards: guards, ..body }))
     }
 
-    async fn dispatch(&mut self, request: Request<Incoming>) -> Result<Answer, Cut> {
+    async fn dispatch(&mut self, request: Request<Incoming>) -> Result<PeerResponse, AbortConnection> {
         Ok(match request.uri().path() {
             "/raft" => return self.message(request).await,
             "/raft/snapshot" => return self.snapshot(request).await,
             "/raft/probing" => {
-                let now = super::probe::answer(jiff::Timestamp::now());
+                let now = super::probe::format_response(jiff::Timestamp::now());
                 plain(StatusCode::OK, TEXT, now)
             }
             path if path.starts_with("/raft/stream/") => return self.stream(&request),
@@ -196,27 +196,27 @@ impl Visit {
     }
 
     /// Marks the request as fully read, which suspends the read timeout until the response ends.
-    pub(crate) fn begin_turn(&mut self) {
-        self.begin_work();
-        self.ours = Some(self.turn.ours());
+    pub(crate) fn start_responding(&mut self) {
+        self.mark_busy();
+        self.responding_guard = Some(self.responding.set());
     }
 
     /// Protects the connection from being evicted as idle until the response ends.
-    pub(crate) fn begin_work(&mut self) {
+    pub(crate) fn mark_busy(&mut self) {
         if self.busy.is_none() {
-            self.busy = Some(self.guest.work());
+            self.busy = Some(self.tracked.mark_busy());
         }
     }
 
     /// Checks the sender's version and cluster ID. Returns the response to send if the request is rejected.
-    pub(crate) fn check(&self, headers: &HeaderMap) -> Result<Option<Answer>, Cut> {
+    pub(crate) fn check(&self, headers: &HeaderMap) -> Result<Option<PeerResponse>, AbortConnection> {
         match compatible(headers, &self.shared.cluster) {
             Ok(()) => Ok(None),
-            Err(Refusal::Precondition(text)) => {
+            Err(CheckError::Precondition(text)) => {
                 self.log_incompatible(headers, text);
                 Ok(Some(error(StatusCode::PRECONDITION_FAILED, text)))
             }
-            Err(Refusal::NoVersion) => Err(Cut),
+            Err(CheckError::InvalidVersion) => Err(AbortConnection),
         }
     }
 
@@ -247,100 +247,100 @@ impl Visit {
     }
 
     /// Registers the sender as a remote at the URLs in its `X-PeerURLs` header, so that replies reach it before it appears in the local member list.
-    pub(crate) fn remember(&self, headers: &HeaderMap) -> Result<(), Cut> {
+    pub(crate) fn add_remote_from_request(&self, headers: &HeaderMap) -> Result<(), AbortConnection> {
         let from = headers.get(SERVER_FROM).and_then(|v| parse_hex(v.to_str().ok()?));
         let urls = headers.get(PEER_URLS).filter(|urls| !urls.is_empty());
         if let (Some(from), Some(urls)) = (from, urls) {
-            let urls = urls.to_str().map_err(|_| Cut)?;
-            let urls = Url::parse_list(urls.split(',')).map_err(|_| Cut)?;
+            let urls = urls.to_str().map_err(|_| AbortConnection)?;
+            let urls = Url::parse_list(urls.split(',')).map_err(|_| AbortConnection)?;
             self.shared.add_remote(from, urls);
         }
         Ok(())
     }
 
     /// Adds the `X-Etcd-Cluster-ID` header. Use this for the responses that carry it in Go etcd.
-    pub(crate) fn signed(&self, mut answer: Answer) -> Answer {
-        answer.headers_mut().insert(CLUSTER_ID, self.shared.cluster.clone());
-        answer
+    pub(crate) fn with_cluster_id(&self, mut response: PeerResponse) -> PeerResponse {
+        response.headers_mut().insert(CLUSTER_ID, self.shared.cluster.clone());
+        response
     }
 
     /// Reads a complete request body of at most `max` bytes.
-    pub(crate) async fn read(&mut self, mut body: Incoming, max: usize) -> Result<Bytes, Unread> {
-        let mut held = self.shared.bodies.hold();
-        let mut all = BytesMut::new();
-        while let Some(data) = chunk(&mut body).await {
-            let data = data.map_err(|e| Unread::Cut(super::http::text(&e)))?;
-            if data.len() > max - all.len() || !held.more(data.len()) {
-                return Err(Unread::TooLong);
+    pub(crate) async fn read(&mut self, mut body: Incoming, max: usize) -> Result<Bytes, BodyError> {
+        let mut reservation = self.shared.bodies.reserve();
+        let mut buffer = BytesMut::new();
+        while let Some(data) = next_chunk(&mut body).await {
+            let data = data.map_err(|e| BodyError::Truncated(super::http::format_error(&e)))?;
+            if data.len() > max - buffer.len() || !reservation.grow(data.len()) {
+                return Err(BodyError::TooLong);
             }
-            all.extend_from_slice(&data);
+            buffer.extend_from_slice(&data);
         }
-        self.begin_turn();
-        Ok(all.freeze())
+        self.start_responding();
+        Ok(buffer.freeze())
     }
 }
 
 /// An error while reading a request body.
 #[derive(Debug)]
-pub(crate) enum Unread {
+pub(crate) enum BodyError {
     TooLong,
-    Cut(String),
+    Truncated(String),
 }
 
 /// Tracks the total size in bytes of the request bodies being read.
 #[derive(Debug, Default)]
-pub(crate) struct Bodies(Arc<AtomicUsize>);
+pub(crate) struct BodyBudget(Arc<AtomicUsize>);
 
 /// The bytes that one request body has reserved in the budget, released on drop.
-struct Held {
-    all: Arc<AtomicUsize>,
+struct Reservation {
+    total: Arc<AtomicUsize>,
     bytes: usize,
 }
 
-impl Bodies {
-    fn hold(&self) -> Held {
-        Held { all: self.0.clone(), bytes: 0 }
+impl BodyBudget {
+    fn reserve(&self) -> Reservation {
+        Reservation { total: self.0.clone(), bytes: 0 }
     }
 }
 
-impl Held {
+impl Reservation {
     /// Adds `bytes` to the reservation, and returns whether the total is still within the limit.
-    fn more(&mut self, bytes: usize) -> bool {
+    fn grow(&mut self, bytes: usize) -> bool {
         self.bytes += bytes;
-        self.all.fetch_add(bytes, Ordering::Relaxed) + bytes <= BODIES_MAX
+        self.total.fetch_add(bytes, Ordering::Relaxed) + bytes <= BODIES_MAX
     }
 }
 
-impl Drop for Held {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        self.all.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 // Responses
 
-pub(crate) type Answer = Response<Body>;
+pub(crate) type PeerResponse = Response<Body>;
 
 /// The body of a response on the peer port.
 pub(crate) struct Body {
     content: Content,
     /// Guards that suspend the read timeout and idle eviction until the body is sent.
-    _held: (Option<OurTurn>, Option<Busy>),
+    _guards: (Option<RespondingGuard>, Option<BusyGuard>),
 }
 
 enum Content {
     /// A complete body. `None` if it is empty or was already sent.
-    Whole(Option<Bytes>),
+    Full(Option<Bytes>),
     Stream(Box<Outgoing>),
 }
 
 impl Body {
     pub fn stream(stream: Outgoing) -> Body {
-        Body { content: Content::Stream(Box::new(stream)), _held: (None, None) }
+        Body { content: Content::Stream(Box::new(stream)), _guards: (None, None) }
     }
 
-    fn whole(bytes: Bytes) -> Body {
-        Body { content: Content::Whole(Some(bytes).filter(|b| !b.is_empty())), _held: (None, None) }
+    fn full(bytes: Bytes) -> Body {
+        Body { content: Content::Full(Some(bytes).filter(|b| !b.is_empty())), _guards: (None, None) }
     }
 }
 
@@ -350,47 +350,47 @@ impl http_body::Body for Body {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         match &mut self.content {
-            Content::Whole(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
+            Content::Full(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             Content::Stream(stream) => stream.poll_bytes(cx).map(|bytes| bytes.map(|bytes| Ok(Frame::data(bytes)))),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self.content, Content::Whole(None))
+        matches!(self.content, Content::Full(None))
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.content {
-            Content::Whole(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64)),
+            Content::Full(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64)),
             Content::Stream(_) => SizeHint::new(),
         }
     }
 }
 
 /// Builds a response without a body.
-pub(crate) fn empty(status: StatusCode) -> Answer {
-    let mut answer = Response::new(Body::whole(Bytes::new()));
-    *answer.status_mut() = status;
-    answer
+pub(crate) fn empty(status: StatusCode) -> PeerResponse {
+    let mut response = Response::new(Body::full(Bytes::new()));
+    *response.status_mut() = status;
+    response
 }
 
-pub(crate) fn plain(status: StatusCode, content_type: HeaderValue, body: impl Into<Bytes>) -> Answer {
-    let mut answer = empty(status).map(|_| Body::whole(body.into()));
-    answer.headers_mut().insert(CONTENT_TYPE, content_type);
-    answer
+pub(crate) fn plain(status: StatusCode, content_type: HeaderValue, body: impl Into<Bytes>) -> PeerResponse {
+    let mut response = empty(status).map(|_| Body::full(body.into()));
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
+    response
 }
 
 /// Builds a plain text error response like Go's `http.Error`.
-pub(crate) fn error(status: StatusCode, text: &str) -> Answer {
-    let mut answer = plain(status, TEXT, format!("{text}\n"));
-    answer.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    answer
+pub(crate) fn error(status: StatusCode, text: &str) -> PeerResponse {
+    let mut response = plain(status, TEXT, format!("{text}\n"));
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
 }
 
-pub(crate) fn not_allowed(allow: Option<&'static str>) -> Answer {
-    let mut answer = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+pub(crate) fn not_allowed(allow: Option<&'static str>) -> PeerResponse {
+    let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     if let Some(allow) = allow {
-        answer.headers_mut().insert(ALLOW, HeaderValue::from_static(allow));
+        response.headers_mut().insert(ALLOW, HeaderValue::from_static(allow));
     }
-    answer
+    response
 }

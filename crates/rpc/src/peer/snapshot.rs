@@ -8,10 +8,10 @@
 
 use super::check::hex;
 use super::codec::{self, SNAPSHOT_MESSAGE_MAX};
-use super::http::{Line, Sending};
+use super::http::{HttpClient, OutgoingBody};
 use super::link::Link;
-use super::local::Image;
-use super::pipeline::{Failed, request, verdict};
+use super::local::DbSnapshotSource;
+use super::pipeline::{PostError, request, check_post_response};
 use super::url::Url;
 use api::raft::Message;
 use bytes::{Bytes, BytesMut};
@@ -24,17 +24,17 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 /// Number of bytes read from the database at a time.
-const PIECE: u64 = 128 << 10;
+const CHUNK_SIZE: u64 = 128 << 10;
 /// Maximum number of chunks queued for the network.
 const QUEUE: usize = 2;
 /// While a disk read is pending, one byte is sent at this interval to keep the connection open.
-const SILENCE: Duration = Duration::from_secs(1);
+const TRICKLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The transfer fails if the peer accepts no data for this long. Go etcd waits for the TCP timeout instead.
-const STALL: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the peer may take to store the database snapshot and respond. Go etcd has no such timeout.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The shortest time for which the rate limiter sleeps.
-const NAP: Duration = Duration::from_millis(5);
+const MIN_SLEEP: Duration = Duration::from_millis(5);
 /// Timeout for reading the response body (Go etcd's `snapResponseReadTimeout`).
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -47,16 +47,16 @@ pub(crate) struct Transfer {
 
 impl Transfer {
     /// Returns whether this transfer is still running and prevents a new one in `term`. A later term is never blocked, because the peer would ignore the older transfer.
-    pub fn precedes(&self, term: u64) -> bool {
+    pub fn blocks(&self, term: u64) -> bool {
         self.term >= term && !self.ended.load(Ordering::Relaxed)
     }
 
     /// Starts sending a database snapshot. The result is reported to the local member.
-    pub fn begin(link: &Arc<Link>, message: Message, image: Arc<dyn Image>) -> Transfer {
+    pub fn begin(link: &Arc<Link>, message: Message, db: Arc<dyn DbSnapshotSource>) -> Transfer {
         let (term, ended) = (message.term, Arc::<AtomicBool>::default());
-        link.meter.snapshot_sending.up();
-        let sent = Sent { link: link.clone(), ended: ended.clone(), image: Some(image) };
-        Transfer { term, ended, task: link.shared.spawn(send(sent, message)) }
+        link.meter.snapshot_sending.inc();
+        let guard = TransferGuard { link: link.clone(), ended: ended.clone(), db: Some(db) };
+        Transfer { term, ended, task: link.shared.spawn(send(guard, message)) }
     }
 }
 
@@ -67,29 +67,29 @@ impl Drop for Transfer {
 }
 
 /// The state owned by a transfer's task. Dropping it releases the database snapshot and allows the next transfer.
-struct Sent {
+struct TransferGuard {
     link: Arc<Link>,
     ended: Arc<AtomicBool>,
-    image: Option<Arc<dyn Image>>,
+    db: Option<Arc<dyn DbSnapshotSource>>,
 }
 
-impl Drop for Sent {
+impl Drop for TransferGuard {
     fn drop(&mut self) {
-        self.link.meter.snapshot_sending.down();
+        self.link.meter.snapshot_sending.dec();
         self.ended.store(true, Ordering::Relaxed);
         // Drop on a blocking thread, because releasing the last reference may close files.
-        let image = self.image.take();
-        drop(self.link.shared.runtime.spawn_blocking(move || drop(image)));
+        let db = self.db.take();
+        drop(self.link.shared.runtime.spawn_blocking(move || drop(db)));
     }
 }
 
-async fn send(sent: Sent, message: Message) {
-    let link = sent.link.clone();
-    let Some(image) = sent.image.as_ref() else { return };
-    let outcome = exchange(&link, &message, image).await;
+async fn send(guard: TransferGuard, message: Message) {
+    let link = guard.link.clone();
+    let Some(db) = guard.db.as_ref() else { return };
+    let result = exchange(&link, &message, db).await;
     // Finish this transfer first, because the report may start the next one.
-    drop(sent);
-    match outcome {
+    drop(guard);
+    match result {
         Ok(()) => link.shared.local.report_snapshot(link.id, true),
         Err(()) => {
             link.shared.local.report_unreachable(link.id);
@@ -98,84 +98,84 @@ async fn send(sent: Sent, message: Message) {
     }
 }
 
-async fn exchange(link: &Link, message: &Message, image: &Arc<dyn Image>) -> Result<(), ()> {
+async fn exchange(link: &Link, message: &Message, db: &Arc<dyn DbSnapshotSource>) -> Result<(), ()> {
     let begin = Instant::now();
     let url = link.picker.pick();
-    let (id, bytes, size) = (hex(link.id), image.len(), go::bytes_text(image.len()));
+    let (id, bytes, size) = (hex(link.id), db.len(), go::format_bytes(db.len()));
     let snapshot_index = message.snapshot.as_ref().map_or(0, |s| s.metadata.index);
     tracing::info!(snapshot_index, remote_peer_id = id, bytes, size, "sending database snapshot");
-    match post(link, &url, message, image).await {
+    match post(link, &url, message, db).await {
         Ok(sent) => {
             link.activate();
             link.meter.sent_bytes.add(sent);
-            link.meter.snapshot_sent.up();
+            link.meter.snapshot_sent.inc();
             link.meter.snapshot_send_time.observe(begin.elapsed());
             tracing::info!(snapshot_index, remote_peer_id = id, bytes, size, "sent database snapshot");
             Ok(())
         }
-        Err(why) => {
-            tracing::warn!(snapshot_index, remote_peer_id = id, bytes, size, error = %why, "failed to send database snapshot");
-            failed(link, &url, &why);
+        Err(err) => {
+            tracing::warn!(snapshot_index, remote_peer_id = id, bytes, size, error = %err, "failed to send database snapshot");
+            on_failure(link, &url, &err);
             Err(())
         }
     }
 }
 
-fn failed(link: &Link, url: &Url, why: &Failed) {
-    if *why == Failed::Removed {
-        link.shared.was_removed();
+fn on_failure(link: &Link, url: &Url, err: &PostError) {
+    if *err == PostError::Removed {
+        link.shared.on_removed();
     }
     link.picker.unreachable(url);
-    link.deactivate("post", "sendMsgSnap", why);
-    link.meter.sent_failures.up();
-    link.meter.snapshot_send_failures.up();
+    link.deactivate("post", "sendMsgSnap", err);
+    link.meter.sent_failures.inc();
+    link.meter.snapshot_send_failures.inc();
 }
 
 /// Posts the message and the database snapshot, and returns the number of bytes sent.
-async fn post(link: &Link, url: &Url, message: &Message, image: &Arc<dyn Image>) -> Result<usize, Failed> {
+async fn post(link: &Link, url: &Url, message: &Message, db: &Arc<dyn DbSnapshotSource>) -> Result<usize, PostError> {
     let mut head = BytesMut::new();
     codec::put_message(&mut head, message);
     if head.len() as u64 - 8 > SNAPSHOT_MESSAGE_MAX {
-        return Err(Failed::Other("snapshot message exceeds the 64 MiB that peers accept".to_owned()));
+        return Err(PostError::Other("snapshot message exceeds the 64 MiB that peers accept".to_owned()));
     }
-    let sent = head.len() + usize::try_from(image.len()).unwrap_or(usize::MAX);
-    let (pieces, body) = mpsc::channel(QUEUE);
-    let mut line = Line::new(link.shared.dialer.clone(), None, Some(STALL));
+    let sent = head.len() + usize::try_from(db.len()).unwrap_or(usize::MAX);
+    let (chunks, body) = mpsc::channel(QUEUE);
+    let mut client = HttpClient::new(link.shared.dialer.clone(), None, Some(WRITE_TIMEOUT));
     let exchange = async {
-        let post = request(link, "/raft/snapshot", "application/octet-stream", Sending::Pieces(body));
-        let response = line.ask(url, post).await?;
-        match timeout(BODY_TIMEOUT, verdict(link, url, response)).await {
-            Ok(verdict) => verdict,
-            Err(_) => Err(Failed::Other("timed out reading the snapshot response body".to_owned())),
+        let post = request(link, "/raft/snapshot", "application/octet-stream", OutgoingBody::Chunked(body));
+        let response = client.send(url, post).await?;
+        match timeout(BODY_TIMEOUT, check_post_response(link, url, response)).await {
+            Ok(checked) => checked,
+            Err(_) => Err(PostError::Other("timed out reading the snapshot response body".to_owned())),
         }
     };
     let feeding = async {
-        feed(&pieces, head.freeze(), image, link.shared.snapshot_rate).await;
-        drop(pieces);
-        tokio::time::sleep(ANSWER_TIMEOUT).await;
+        feed(&chunks, head.freeze(), db, link.shared.snapshot_rate).await;
+        drop(chunks);
+        tokio::time::sleep(RESPONSE_TIMEOUT).await;
     };
     tokio::select! {
-        outcome = exchange => outcome.map(|()| sent),
-        () = feeding => Err(Failed::Other(format!("no response from peer within {} s of sending the snapshot", ANSWER_TIMEOUT.as_secs()))),
+        result = exchange => result.map(|()| sent),
+        () = feeding => Err(PostError::Other(format!("no response from peer within {} s of sending the snapshot", RESPONSE_TIMEOUT.as_secs()))),
     }
 }
 
 /// Writes `head` and then the database snapshot to the request body, at no more than `rate` bytes per second.
-async fn feed(pieces: &mpsc::Sender<io::Result<Bytes>>, head: Bytes, image: &Arc<dyn Image>, rate: u64) {
-    let mut pace = Pace::new(rate);
-    let mut held = head;
+async fn feed(chunks: &mpsc::Sender<io::Result<Bytes>>, head: Bytes, db: &Arc<dyn DbSnapshotSource>, rate: u64) {
+    let mut limiter = RateLimiter::new(rate);
+    let mut withheld = head;
     let mut offset = 0;
-    while offset < image.len() {
-        let len = PIECE.min(rate).max(1).min(image.len() - offset);
+    while offset < db.len() {
+        let len = CHUNK_SIZE.min(rate).max(1).min(db.len() - offset);
         let mut reading = tokio::task::spawn_blocking({
-            let image = image.clone();
-            move || read(&*image, offset, len)
+            let db = db.clone();
+            move || read(&*db, offset, len)
         });
         let read = loop {
-            match timeout(SILENCE, &mut reading).await {
+            match timeout(TRICKLE_INTERVAL, &mut reading).await {
                 Ok(read) => break read.unwrap_or_else(|e| Err(io::Error::other(e))),
-                Err(_) if held.len() > 1 => {
-                    if pieces.send(Ok(held.split_to(1))).await.is_err() {
+                Err(_) if withheld.len() > 1 => {
+                    if chunks.send(Ok(withheld.split_to(1))).await.is_err() {
                         return;
                     }
                 }
@@ -184,43 +184,43 @@ async fn feed(pieces: &mpsc::Sender<io::Result<Bytes>>, head: Bytes, image: &Arc
             }
         };
         let failed = read.is_err();
-        let before = read.map(|next| std::mem::replace(&mut held, next));
-        if pieces.send(before).await.is_err() || failed {
+        let before = read.map(|next| std::mem::replace(&mut withheld, next));
+        if chunks.send(before).await.is_err() || failed {
             return;
         }
         offset += len;
-        pace.pass(len).await;
+        limiter.consume(len).await;
     }
     // If the receiver was dropped, the request has failed and reports its own error.
-    let _ = pieces.send(Ok(held)).await;
+    let _ = chunks.send(Ok(withheld)).await;
 }
 
-fn read(image: &dyn Image, offset: u64, len: u64) -> io::Result<Bytes> {
-    let mut piece = vec![0; usize::try_from(len).map_err(io::Error::other)?];
-    image.read_at(offset, &mut piece)?;
-    Ok(piece.into())
+fn read(db: &dyn DbSnapshotSource, offset: u64, len: u64) -> io::Result<Bytes> {
+    let mut chunk = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+    db.read_at(offset, &mut chunk)?;
+    Ok(chunk.into())
 }
 
 /// Limits throughput to a number of bytes per second.
-struct Pace {
+struct RateLimiter {
     rate: u64,
     begin: Instant,
     passed: u64,
 }
 
-impl Pace {
-    fn new(rate: u64) -> Pace {
-        Pace { rate: rate.max(1), begin: Instant::now(), passed: 0 }
+impl RateLimiter {
+    fn new(rate: u64) -> RateLimiter {
+        RateLimiter { rate: rate.max(1), begin: Instant::now(), passed: 0 }
     }
 
     /// Records `len` bytes and sleeps if the sender is ahead of the rate. Falling behind does not allow a later burst.
-    async fn pass(&mut self, len: u64) {
+    async fn consume(&mut self, len: u64) {
         self.passed = self.passed.saturating_add(len);
         let due = Duration::from_micros(self.passed.saturating_mul(1_000_000) / self.rate);
         let spent = self.begin.elapsed();
         match due.checked_sub(spent) {
             // Skip very short sleeps, which the timer's millisecond granularity would inflate.
-            Some(early) if early >= NAP => tokio::time::sleep(early).await,
+            Some(early) if early >= MIN_SLEEP => tokio::time::sleep(early).await,
             Some(_) => {}
             None => (self.begin, self.passed) = (Instant::now(), 0),
         }

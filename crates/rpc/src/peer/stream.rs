@@ -33,7 +33,7 @@ pub(crate) const QUEUE: usize = 4096;
 /// Maximum number of messages per write. Go etcd flushes after more than `streamBufSize/2`.
 const BATCH: usize = QUEUE / 2;
 /// Number of buffered bytes that triggers a write.
-const WRITE: usize = 64 << 10;
+const FLUSH_BYTES: usize = 64 << 10;
 /// Interval between link heartbeats (Go etcd's `ConnReadTimeout / 3`). It is based on the minimum read timeout, because the peer's setting may differ from the local one.
 const HEARTBEAT: Duration = Duration::from_millis(IO_TIMEOUT.as_millis() as u64 / 3);
 
@@ -68,10 +68,10 @@ impl Kind {
 
 /// The result of queuing a message on a stream.
 #[expect(clippy::large_enum_variant, reason = "the returned message is forwarded immediately")]
-pub(crate) enum Offered {
+pub(crate) enum EnqueueResult {
     Queued,
     /// The stream has no connection. The message is returned so that the caller can use another route.
-    Nobody(Message),
+    Detached(Message),
     Full,
 }
 
@@ -87,15 +87,15 @@ struct Attached {
 }
 
 impl Writer {
-    pub fn offer(&self, message: Message) -> Offered {
+    pub fn try_enqueue(&self, message: Message) -> EnqueueResult {
         use mpsc::error::TrySendError;
         match &self.0.lock().queue {
-            None => Offered::Nobody(message),
+            None => EnqueueResult::Detached(message),
             Some(queue) => match queue.try_send(message) {
-                Ok(()) => Offered::Queued,
-                Err(TrySendError::Full(_)) => Offered::Full,
+                Ok(()) => EnqueueResult::Queued,
+                Err(TrySendError::Full(_)) => EnqueueResult::Full,
                 // The connection has closed and is about to detach.
-                Err(TrySendError::Closed(message)) => Offered::Nobody(message),
+                Err(TrySendError::Closed(message)) => EnqueueResult::Detached(message),
             },
         }
     }
@@ -197,7 +197,7 @@ impl Outgoing {
                 Poll::Ready(None) if buffer.is_empty() => return Poll::Ready(None),
                 Poll::Ready(None) | Poll::Pending => break,
             }
-            if buffer.len() >= WRITE {
+            if buffer.len() >= FLUSH_BYTES {
                 break;
             }
         }
@@ -219,7 +219,7 @@ impl Drop for Outgoing {
         let lost = self.writer.detach(self.generation);
         self.queue.close();
         if self.queue.try_recv().is_ok() {
-            self.link.meter.sent_failures.up();
+            self.link.meter.sent_failures.inc();
             self.link.shared.local.report_unreachable(self.link.id);
         }
         let remote_peer_id = hex(self.link.id);

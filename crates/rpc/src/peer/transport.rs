@@ -12,11 +12,11 @@ use super::check::{CLUSTER_ID, MIN_CLUSTER_VERSION, MISMATCH_MEMBER, PEER_URLS, 
 use super::http::Dialer;
 use super::io::{Acceptor, BoxedIo, Connector, IO_TIMEOUT};
 use super::link::Link;
-use super::local::{Identity, Image, Local};
+use super::local::{Identity, DbSnapshotSource, LocalMember};
 use super::metrics::{Meters, PeerMetrics};
-use super::receive::IMAGES_MAX;
-use super::serve::{self, Bodies, Listener};
-use super::stream::{Kind, Offered, Writer};
+use super::receive::DB_SNAPSHOTS_MAX;
+use super::serve::{self, BodyBudget, Listener};
+use super::stream::{Kind, EnqueueResult, Writer};
 use super::url::Url;
 use super::{outgoing, pipeline, probe, reader, snapshot};
 use api::raft::{Message, MessageType};
@@ -80,26 +80,26 @@ struct Thread {
 
 /// State shared by all tasks of the transport.
 pub(crate) struct Shared {
-    pub local: Arc<dyn Local>,
+    pub local: Arc<dyn LocalMember>,
     pub identity: Identity,
     /// The local cluster ID as a header value.
     pub cluster: HeaderValue,
     /// The headers that identify this member in outgoing requests.
-    pub signature: HeaderMap,
+    pub identity_headers: HeaderMap,
     pub dialer: Dialer,
     pub snapshot_rate: u64,
     pub timeouts: Timeouts,
     pub meters: Meters,
-    pub bodies: Bodies,
+    pub bodies: BodyBudget,
     /// Limits the number of database snapshots received concurrently.
-    pub images: Arc<Semaphore>,
+    pub snapshot_permits: Arc<Semaphore>,
     pub runtime: Handle,
-    table: RwLock<Table>,
-    told_removed: AtomicBool,
+    table: RwLock<PeerTable>,
+    removal_reported: AtomicBool,
 }
 
 #[derive(Default)]
-struct Table {
+struct PeerTable {
     peers: BTreeMap<u64, Arc<Peer>>,
     remotes: BTreeMap<u64, Remote>,
     stopped: bool,
@@ -135,7 +135,7 @@ struct Remote {
 }
 
 /// The recipient of a message that could not be queued, and whether the message was a MsgSnap.
-type Lost = (u64, bool);
+type DroppedMessage = (u64, bool);
 
 // Per-peer queues
 
@@ -168,21 +168,21 @@ impl Peer {
             _ => &[&self.message],
         };
         for stream in streams {
-            match stream.offer(message) {
-                Offered::Queued => return true,
-                Offered::Full => return false,
-                Offered::Nobody(back) => message = back,
+            match stream.try_enqueue(message) {
+                EnqueueResult::Queued => return true,
+                EnqueueResult::Full => return false,
+                EnqueueResult::Detached(returned) => message = returned,
             }
         }
         self.remote.pipeline.try_send(message).is_ok()
     }
 
     /// Starts a database snapshot transfer. Returns `false` if one of the same or a later term is in progress.
-    fn send_snapshot(&self, message: Message, image: Arc<dyn Image>) -> bool {
+    fn send_snapshot(&self, message: Message, db: Arc<dyn DbSnapshotSource>) -> bool {
         let mut snapshot = self.snapshot.lock();
-        let free = !snapshot.as_ref().is_some_and(|before| before.precedes(message.term));
+        let free = !snapshot.as_ref().is_some_and(|before| before.blocks(message.term));
         if free {
-            *snapshot = Some(snapshot::Transfer::begin(&self.link, message, image));
+            *snapshot = Some(snapshot::Transfer::begin(&self.link, message, db));
         }
         free
     }
@@ -206,14 +206,14 @@ impl Remote {
 
 impl Drop for Remote {
     fn drop(&mut self) {
-        self.link.forget();
+        self.link.clear_active();
     }
 }
 
 // Peer table
 
-impl Table {
-    fn route(&self, message: Message) -> Option<Lost> {
+impl PeerTable {
+    fn route(&self, message: Message) -> Option<DroppedMessage> {
         let (to, kind) = (message.to, message.kind);
         let (link, queued) = match (self.peers.get(&to), self.remotes.get(&to)) {
             (Some(peer), _) => (&peer.link, peer.send(message)),
@@ -224,8 +224,8 @@ impl Table {
             }
         };
         match queued {
-            true => link.queued(),
-            false => link.dropped(kind),
+            true => link.record_queued(),
+            false => link.record_dropped(kind),
         }
         (!queued).then_some((to, kind == MessageType::MsgSnap))
     }
@@ -246,14 +246,14 @@ impl Shared {
     }
 
     pub fn add_remote(self: &Arc<Self>, id: u64, urls: Vec<Url>) {
-        let known = |table: &Table| {
+        let known = |table: &PeerTable| {
             table.stopped
                 || table.peers.contains_key(&id)
                 || table.remotes.contains_key(&id)
                 || table.remotes.len() >= REMOTES_MAX
         };
         // Check under the read lock first, because the sender is almost always known.
-        if known(&self.table.read()) || id == self.identity.member || self.local.removed(id) {
+        if known(&self.table.read()) || id == self.identity.member || self.local.is_removed(id) {
             return;
         }
         let mut table = self.table.write();
@@ -271,7 +271,7 @@ impl Shared {
 
     /// Rejects a message from a removed member or to another member before it reaches raft (`Process` in Go etcd's etcdserver).
     pub fn admit(&self, message: &Message) -> Result<(), &'static str> {
-        if self.local.removed(message.from) {
+        if self.local.is_removed(message.from) {
             tracing::warn!(
                 local_member_id = self.local_id(),
                 removed_member_id = hex(message.from),
@@ -291,14 +291,14 @@ impl Shared {
     }
 
     /// Handles a peer's report that this member was removed. This is fatal, and the member is notified only once.
-    pub fn was_removed(&self) {
-        if !self.told_removed.swap(true, Ordering::Relaxed) {
+    pub fn on_removed(&self) {
+        if !self.removal_reported.swap(true, Ordering::Relaxed) {
             tracing::error!("the member has been permanently removed from the cluster");
-            self.local.was_removed();
+            self.local.on_removed();
         }
     }
 
-    fn report(&self, lost: &[Lost]) {
+    fn report(&self, lost: &[DroppedMessage]) {
         for (id, snapshot) in lost {
             self.local.report_unreachable(*id);
             if *snapshot {
@@ -308,7 +308,7 @@ impl Shared {
     }
 }
 
-fn signature(identity: &Identity) -> io::Result<HeaderMap> {
+fn identity_headers(identity: &Identity) -> io::Result<HeaderMap> {
     let fields: [(HeaderName, String); 5] = [
         (SERVER_FROM, hex(identity.member)),
         (SERVER_VERSION, api::version::SERVER.to_owned()),
@@ -327,10 +327,10 @@ impl Transport {
     ///
     /// # Errors
     /// Fails if the thread cannot be started or the advertised URLs are not a valid header value.
-    pub fn start(config: Config, local: Arc<dyn Local>) -> io::Result<Transport> {
+    pub fn start(config: Config, local: Arc<dyn LocalMember>) -> io::Result<Transport> {
         let identity = local.identity();
         let cluster = HeaderValue::try_from(hex(identity.cluster)).map_err(io::Error::other)?;
-        let signature = signature(&identity)?;
+        let identity_headers = identity_headers(&identity)?;
         let runtime = Builder::new_current_thread()
             .enable_all()
             .max_blocking_threads(BLOCKING_THREADS_MAX)
@@ -338,18 +338,18 @@ impl Transport {
             .build()?;
         let shared = Shared {
             cluster,
-            signature,
+            identity_headers,
             identity,
             local,
             dialer: Dialer { connector: config.connector, timeout: config.dial_timeout },
             snapshot_rate: config.snapshot_rate.max(1),
             timeouts: config.timeouts,
             meters: Meters::default(),
-            bodies: Bodies::default(),
-            images: Arc::new(Semaphore::new(IMAGES_MAX)),
+            bodies: BodyBudget::default(),
+            snapshot_permits: Arc::new(Semaphore::new(DB_SNAPSHOTS_MAX)),
             runtime: runtime.handle().clone(),
             table: RwLock::default(),
-            told_removed: AtomicBool::new(false),
+            removal_reported: AtomicBool::new(false),
         };
         let (stop, mut stopped) = watch::channel(false);
         let handle = std::thread::Builder::new().name("peer".to_owned()).spawn(move || {
@@ -367,7 +367,7 @@ impl Transport {
             let table = self.shared.table.read();
             for message in outgoing::select(messages) {
                 match table.route(message) {
-                    Some(why) if !lost.contains(&why) => lost.push(why),
+                    Some(dropped) if !lost.contains(&dropped) => lost.push(dropped),
                     _ => {}
                 }
             }
@@ -378,10 +378,10 @@ impl Transport {
     /// Sends a MsgSnap with its database snapshot, and reports the result to the local member.
     ///
     /// Failure is reported immediately if the peer is unknown or a transfer of this term to it is in progress. A transfer of an earlier term is aborted without a report.
-    pub fn send_snapshot(&self, message: Message, image: Arc<dyn Image>) {
+    pub fn send_snapshot(&self, message: Message, db: Arc<dyn DbSnapshotSource>) {
         let to = message.to;
-        let begun = self.shared.peer(to).is_some_and(|peer| peer.send_snapshot(message, image));
-        if !begun {
+        let started = self.shared.peer(to).is_some_and(|peer| peer.send_snapshot(message, db));
+        if !started {
             self.shared.local.report_snapshot(to, false);
         }
     }
@@ -455,8 +455,8 @@ impl Transport {
     /// Returns the metrics of all current and former peers, sorted by ID.
     pub fn metrics(&self) -> Vec<PeerMetrics> {
         let table = self.shared.table.read();
-        let figures = self.shared.meters.read().into_iter();
-        figures.map(|of| PeerMetrics { known: table.peers.contains_key(&of.id), ..of }).collect()
+        let stats = self.shared.meters.read().into_iter();
+        stats.map(|peer| PeerMetrics { known: table.peers.contains_key(&peer.id), ..peer }).collect()
     }
 
     /// Serves peer connections from a TCP listener, using `acceptor` for their handshakes.

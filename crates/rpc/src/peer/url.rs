@@ -61,25 +61,25 @@ impl fmt::Display for Url {
 
 /// A peer's URLs and the index of the one in use. All tasks for the peer share it, so they fail over together.
 #[derive(Debug)]
-pub(crate) struct Picker(Mutex<(Vec<Url>, usize)>);
+pub(crate) struct UrlPicker(Mutex<(Vec<Url>, usize)>);
 
-impl Picker {
+impl UrlPicker {
     /// Creates a picker that starts with the first URL. Panics if `urls` is empty.
-    pub fn new(urls: Vec<Url>) -> Picker {
+    pub fn new(urls: Vec<Url>) -> UrlPicker {
         assert!(!urls.is_empty(), "a peer must have at least one URL");
-        Picker(Mutex::new((urls, 0)))
+        UrlPicker(Mutex::new((urls, 0)))
     }
 
     pub fn pick(&self) -> Url {
-        let of = self.0.lock();
-        of.0[of.1].clone()
+        let state = self.0.lock();
+        state.0[state.1].clone()
     }
 
     /// Returns the URL after `url`, without changing the one in use.
     pub fn after(&self, url: &Url) -> Url {
         let (urls, picked) = &*self.0.lock();
-        let at = urls.iter().position(|u| u == url).map_or(*picked, |at| at + 1);
-        urls[at % urls.len()].clone()
+        let index = urls.iter().position(|u| u == url).map_or(*picked, |index| index + 1);
+        urls[index % urls.len()].clone()
     }
 
     /// Switches to the next URL if `url` is still the one in use.
@@ -126,9 +126,9 @@ mod tests {
     }
 
     #[test]
-    fn only_the_url_in_use_can_fail() {
+    fn picker_advances_only_when_current_url_fails() {
         let urls = Url::parse_list(["http://b:1", "http://a:1"]).unwrap();
-        let picker = Picker::new(urls.clone());
+        let picker = UrlPicker::new(urls.clone());
         assert_eq!(picker.pick().host, "a:1");
         picker.unreachable(&urls[1]);
         assert_eq!(picker.pick().host, "a:1");

@@ -1,6 +1,6 @@
 //! Runs a Go etcd member as a child process, with access to its log and to etcdctl.
 
-use crate::ours::Ours;
+use crate::rust_member::RustMember;
 use oxetcd_tests::process::free_port;
 use parking_lot::Mutex;
 use std::io::Write as _;
@@ -32,25 +32,25 @@ impl Reference {
     }
 }
 
-pub struct Go {
+pub struct GoMember {
     child: Child,
-    folder: PathBuf,
+    dir: PathBuf,
     ctl: PathBuf,
     client_url: String,
     pub peer_url: String,
     log: Arc<Mutex<String>>,
 }
 
-impl Go {
+impl GoMember {
     /// Starts member `a` of a new two-member cluster. `other` is the peer URL of member `b`.
-    pub fn start(reference: &Reference, version: &str, other: &str) -> Go {
+    pub fn start(reference: &Reference, version: &str, other: &str) -> GoMember {
         let [client_url, peer_url] = [(); 2].map(|()| format!("http://127.0.0.1:{}", free_port()));
         let name = format!("oxetcd-peer-{}-{version}", std::process::id());
-        let folder = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(&folder).unwrap();
+        let dir = std::env::temp_dir().join(name);
+        std::fs::create_dir_all(&dir).unwrap();
         let mut child = Command::new(reference.program(version, "etcd"))
             .arg("--name=a")
-            .arg(format!("--data-dir={}", folder.join("data").display()))
+            .arg(format!("--data-dir={}", dir.join("data").display()))
             .arg(format!("--listen-client-urls={client_url}"))
             .arg(format!("--advertise-client-urls={client_url}"))
             .arg(format!("--listen-peer-urls={peer_url}"))
@@ -64,37 +64,37 @@ impl Go {
             .spawn()
             .unwrap();
         let log = Arc::new(Mutex::new(String::new()));
-        let (lines, kept) = (BufReader::new(child.stderr.take().unwrap()).lines(), log.clone());
-        std::thread::spawn(move || lines.map_while(Result::ok).for_each(|line| *kept.lock() += &(line + "\n")));
-        Go { child, folder, ctl: reference.program(version, "etcdctl"), client_url, peer_url, log }
+        let (lines, captured) = (BufReader::new(child.stderr.take().unwrap()).lines(), log.clone());
+        std::thread::spawn(move || lines.map_while(Result::ok).for_each(|line| *captured.lock() += &(line + "\n")));
+        GoMember { child, dir, ctl: reference.program(version, "etcdctl"), client_url, peer_url, log }
     }
 
     pub fn log(&self) -> String {
         self.log.lock().clone()
     }
 
-    pub fn id(&self, ours: &Ours) -> u64 {
-        ours.ids(&self.peer_url).0
+    pub fn id(&self, rust: &RustMember) -> u64 {
+        rust.ids(&self.peer_url).0
     }
 
     /// Runs etcdctl against this member and returns its stdout.
-    pub fn ctl(&self, words: &[&str]) -> String {
+    pub fn ctl(&self, args: &[&str]) -> String {
         let output = Command::new(&self.ctl)
             .args(["--endpoints", &self.client_url, "--command-timeout=20s"])
-            .args(words)
+            .args(args)
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        let short: Vec<String> = words.iter().map(|word| word.chars().take(40).collect()).collect();
-        assert!(output.status.success(), "etcdctl {short:?}: {said}\n{}", self.log());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let short: Vec<String> = args.iter().map(|arg| arg.chars().take(40).collect()).collect();
+        assert!(output.status.success(), "etcdctl {short:?}: {stderr}\n{}", self.log());
         String::from_utf8(output.stdout).unwrap()
     }
 }
 
-impl Drop for Go {
+impl Drop for GoMember {
     fn drop(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());
-        drop(std::fs::remove_dir_all(&self.folder));
+        drop(std::fs::remove_dir_all(&self.dir));
     }
 }

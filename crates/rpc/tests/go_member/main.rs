@@ -3,78 +3,78 @@
 //! This test is not in the black-box test crate, because that crate only runs whole processes.
 
 mod go;
-mod ours;
+mod rust_member;
 
 use api::raft::{EntryKind, MessageType as T};
-use go::{Go, Reference};
-use ours::Ours;
+use go::{GoMember, Reference};
+use rust_member::RustMember;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Polls until `done` returns true, and panics on timeout.
-fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
+fn wait_until(description: &str, mut done: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     while !done() {
-        assert!(Instant::now() < end, "timed out waiting until {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 /// Returns whether the Rust member has applied an entry that contains `needle`.
-fn applied(ours: &Ours, needle: &str) -> bool {
-    let entries = ours.applied.lock();
+fn applied(rust: &RustMember, needle: &str) -> bool {
+    let entries = rust.applied.lock();
     entries
         .iter()
         .any(|e| e.kind == EntryKind::Normal && e.data.windows(needle.len()).any(|window| window == needle.as_bytes()))
 }
 
-fn followed_then_led(version: &str) {
+fn follow_then_lead(version: &str) {
     let Some(reference) = Reference::find() else { return };
-    let ours = Ours::bind();
-    let go = Go::start(&reference, version, &ours.url());
-    ours.start(&go.peer_url);
-    until("the Go member serves", || go.log().contains("ready to serve client requests"));
+    let rust = RustMember::bind();
+    let go = GoMember::start(&reference, version, &rust.url());
+    rust.start(&go.peer_url);
+    wait_until("the Go member serves", || go.log().contains("ready to serve client requests"));
 
     // The Go member leads. The Rust member votes and acknowledges entries over streams.
     go.ctl(&["put", "followed", "value-1"]);
-    until("the Rust member applies the put", || applied(&ours, "value-1"));
+    wait_until("the Rust member applies the put", || applied(&rust, "value-1"));
     assert_eq!(go.ctl(&["get", "followed", "--print-value-only"]), "value-1\n");
     let big = "v".repeat(100_000);
     go.ctl(&["put", "big", &big]);
-    until("the Rust member applies the large put", || applied(&ours, &big));
-    until("appends and heartbeats arrive on streams", || ours.streamed(T::MsgApp) && ours.streamed(T::MsgHeartbeat));
-    assert!(ours.transport().active_since(go.id(&ours)).is_some());
+    wait_until("the Rust member applies the large put", || applied(&rust, &big));
+    wait_until("appends and heartbeats arrive on streams", || rust.streamed(T::MsgApp) && rust.streamed(T::MsgHeartbeat));
+    assert!(rust.transport().active_since(go.id(&rust)).is_some());
 
     // The Rust member leads. The Go member forwards proposals and reads to it.
-    go.ctl(&["move-leader", &format!("{:x}", ours.id(&go.peer_url))]);
-    until("the Rust member is the leader", || ours.leads());
+    go.ctl(&["move-leader", &format!("{:x}", rust.id(&go.peer_url))]);
+    wait_until("the Rust member is the leader", || rust.is_leader());
     for n in 0..50 {
         go.ctl(&["put", &format!("led-{n}"), &format!("value-led-{n}")]);
     }
-    until("the Rust leader applies the last put", || applied(&ours, "value-led-49"));
+    wait_until("the Rust leader applies the last put", || applied(&rust, "value-led-49"));
     assert_eq!(go.ctl(&["get", "led-", "--prefix", "--print-value-only"]).lines().count(), 50);
-    until("forwarded proposals and reads arrive on streams", || ours.streamed(T::MsgProp) && ours.streamed(T::MsgReadIndex));
+    wait_until("forwarded proposals and reads arrive on streams", || rust.streamed(T::MsgProp) && rust.streamed(T::MsgReadIndex));
 
     // The Go member also queries the Rust member's version and member list. Check that no exchange caused an error.
     let log = go.log();
     for bad in [r#""level":"panic""#, r#""level":"fatal""#, "permanently removed", "request sent was ignored"] {
         assert!(!log.contains(bad), "{bad} in the log of the Go member:\n{log}");
     }
-    assert!(!ours.was_removed());
+    assert!(!rust.was_removed());
     println!(
         "Go etcd {version}: the Rust member applied {} entries and received {} bytes",
-        ours.applied.lock().len(),
-        ours.received_bytes()
+        rust.applied.lock().len(),
+        rust.received_bytes()
     );
 }
 
 #[test]
-fn go_3_7_accepts_our_votes_acknowledgements_and_leadership() {
-    followed_then_led("3.7");
+fn interoperates_with_go_3_7_as_follower_and_leader() {
+    follow_then_lead("3.7");
 }
 
 #[test]
-fn go_3_6_accepts_our_votes_acknowledgements_and_leadership() {
-    followed_then_led("3.6");
+fn interoperates_with_go_3_6_as_follower_and_leader() {
+    follow_then_lead("3.6");
 }

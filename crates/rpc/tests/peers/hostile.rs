@@ -1,6 +1,6 @@
 //! Tests with peers that send malformed data.
 
-use crate::node::{Node, Told, cluster, streams_stand};
+use crate::node::{Node, Event, cluster, wait_for_stream};
 use crate::raw;
 use api::raft::MessageType as T;
 use std::io::{Read, Write};
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Starts a peer that sends `body` on every stream and invalid JSON for other requests. Returns its URL and a count of the streams opened.
-fn liar(body: &'static [u8]) -> (String, Arc<AtomicUsize>) {
+fn malformed_peer(body: &'static [u8]) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let streams = Arc::new(AtomicUsize::new(0));
@@ -36,7 +36,7 @@ fn liar(body: &'static [u8]) -> (String, Arc<AtomicUsize>) {
 }
 
 #[test]
-fn streams_of_nonsense_are_closed_and_dialled_again() {
+fn malformed_streams_are_closed_and_redialed() {
     const GARBAGE: [&[u8]; 5] = [
         &[9; 100],
         &[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
@@ -45,22 +45,22 @@ fn streams_of_nonsense_are_closed_and_dialled_again() {
         &[0, 0, 0, 0, 0, 0, 0, 1, 0xff, 2, 0xff, 0xff, 0xff, 0xff],
     ];
     let node = Node::start(1);
-    let liars: Vec<_> = GARBAGE.into_iter().map(liar).collect();
-    for (id, (url, _)) in (10..).zip(&liars) {
+    let peers: Vec<_> = GARBAGE.into_iter().map(malformed_peer).collect();
+    for (id, (url, _)) in (10..).zip(&peers) {
         node.transport.add_peer(id, std::slice::from_ref(url)).unwrap();
     }
-    let all_again = || liars.iter().all(|(_, streams)| streams.load(Ordering::Relaxed) > 3).then_some(());
+    let all_redialed = || peers.iter().all(|(_, streams)| streams.load(Ordering::Relaxed) > 3).then_some(());
     // Keep generating events, because the condition is only checked for each new event.
     node.member
-        .wait_with("redials of all streams", &mut |_| all_again(), || node.transport.send(vec![node.message(T::MsgSnap, 10, 1)]));
-    assert!(!node.member.told().iter().any(|told| matches!(told, Told::Received(_) | Told::WasRemoved)));
+        .wait_with("redials of all streams", &mut |_| all_redialed(), || node.transport.send(vec![node.message(T::MsgSnap, 10, 1)]));
+    assert!(!node.member.events().iter().any(|event| matches!(event, Event::Received(_) | Event::WasRemoved)));
 }
 
 #[test]
-fn nonsense_on_the_port_harms_nobody() {
+fn garbage_on_peer_port_does_not_affect_streams() {
     let nodes = cluster(&[1, 2]);
-    streams_stand(&nodes[0], &nodes[1], T::MsgHeartbeat);
-    for nonsense in [
+    wait_for_stream(&nodes[0], &nodes[1], T::MsgHeartbeat);
+    for garbage in [
         &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
         b"\x16\x03\x01\x02\x00\x01\x00",
         b"GET\r\n\r\n",
@@ -69,27 +69,27 @@ fn nonsense_on_the_port_harms_nobody() {
         &[0; 5000],
     ] {
         let mut stream = TcpStream::connect(nodes[1].address).unwrap();
-        drop(stream.write_all(nonsense));
+        drop(stream.write_all(garbage));
         drop(stream.shutdown(std::net::Shutdown::Write));
         drop(stream.read_to_end(&mut Vec::new()));
     }
-    nodes[1].member.forget();
-    streams_stand(&nodes[0], &nodes[1], T::MsgHeartbeat);
+    nodes[1].member.clear_events();
+    wait_for_stream(&nodes[0], &nodes[1], T::MsgHeartbeat);
 }
 
 #[test]
-fn claims_of_remotes_are_limited() {
+fn number_of_remotes_is_limited() {
     let node = Node::start(1);
     let beat = node.message(T::MsgHeartbeat, 1, 0).encode();
     for from in 100..300 {
-        let answer = raw::ask(&node, "POST /raft", &raw::headers(from, "X-PeerURLs: http://127.0.0.1:9\r\n"), &beat);
-        assert_eq!(answer.status, 204);
+        let response = raw::round_trip(&node, "POST /raft", &raw::headers(from, "X-PeerURLs: http://127.0.0.1:9\r\n"), &beat);
+        assert_eq!(response.status, 204);
     }
     node.transport.send((100..300).map(|to| node.message(T::MsgHeartbeat, to, 1)).collect());
     // Only the first 64 senders became remotes, so only those are dialed and reported unreachable.
     let mut reported = std::collections::BTreeSet::new();
-    node.member.wait("64 reports", |told| {
-        if let Told::Unreachable(id) = told {
+    node.member.wait("64 reports", |event| {
+        if let Event::Unreachable(id) = event {
             reported.insert(*id);
         }
         (reported.len() == 64).then_some(())

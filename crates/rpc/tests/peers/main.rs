@@ -1,10 +1,10 @@
 //! Tests the peer transport over loopback, against other transports and against misbehaving peers. The tests wait for events instead of sleeping, and use OS-assigned ports.
 
-mod asks;
+mod client;
 mod hostile;
 mod node;
 mod raw;
-mod refusals;
+mod rejections;
 mod snapshots;
-mod talk;
+mod messaging;
 mod timeouts;

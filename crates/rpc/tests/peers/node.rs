@@ -3,7 +3,7 @@
 use api::raft::{Message, MessageType};
 use parking_lot::{Condvar, Mutex};
 use rpc::peer::{
-    Awaited, Config, HashKv, Identity, ImageSink, LeaseInfo, LeaseRefusal, Local, MemberInfo, Plain, Timeouts,
+    ReplyReceiver, Config, HashKv, Identity, DbSnapshotSink, LeaseInfo, ForwardedLeaseError, LocalMember, MemberInfo, Plain, Timeouts,
     Transport,
 };
 use std::collections::BTreeSet;
@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 /// Timeout for every wait in these tests.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 pub const CLUSTER: u64 = 0xc1;
 
 /// A recorded call from the transport to the member.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Told {
+pub enum Event {
     /// A message received on a stream.
     Received(Message),
     /// A message received by POST.
@@ -28,104 +28,104 @@ pub enum Told {
     Unreachable(u64),
     Snapshot(u64, bool),
     WasRemoved,
-    Image(Vec<u8>),
+    DbSnapshot(Vec<u8>),
     Abandoned,
 }
 
 /// The fake member to which a transport delivers messages and reports.
 pub struct Member {
     identity: Identity,
-    told: Mutex<Vec<Told>>,
-    more: Condvar,
+    events: Mutex<Vec<Event>>,
+    changed: Condvar,
     pub removed: Mutex<BTreeSet<u64>>,
     /// If set, raft messages received by POST are rejected.
-    pub refuses: AtomicBool,
+    pub rejects_posts: AtomicBool,
     /// If set, writing a database snapshot fails.
     pub disk_full: AtomicBool,
 }
 
 impl Member {
-    fn tell(&self, told: Told) {
-        self.told.lock().push(told);
-        self.more.notify_all();
+    fn record(&self, event: Event) {
+        self.events.lock().push(event);
+        self.changed.notify_all();
     }
 
     /// Waits for the first past or future event for which `matcher` returns `Some`, and returns that value.
-    pub fn wait<T>(&self, what: &str, mut wanted: impl FnMut(&Told) -> Option<T>) -> T {
-        self.wait_with(what, &mut wanted, || ())
+    pub fn wait<T>(&self, description: &str, mut matcher: impl FnMut(&Event) -> Option<T>) -> T {
+        self.wait_with(description, &mut matcher, || ())
     }
 
     /// Waits for a matching event like `wait`, and calls `act` every few milliseconds meanwhile.
-    pub fn wait_with<T>(&self, what: &str, wanted: &mut dyn FnMut(&Told) -> Option<T>, act: impl Fn()) -> T {
-        let end = Instant::now() + PATIENCE;
+    pub fn wait_with<T>(&self, description: &str, matcher: &mut dyn FnMut(&Event) -> Option<T>, act: impl Fn()) -> T {
+        let deadline = Instant::now() + TIMEOUT;
         let mut seen = 0;
         loop {
             act();
-            let mut told = self.told.lock();
-            if seen == told.len() {
-                self.more.wait_for(&mut told, Duration::from_millis(20));
+            let mut events = self.events.lock();
+            if seen == events.len() {
+                self.changed.wait_for(&mut events, Duration::from_millis(20));
             }
-            for one in &told[seen..] {
-                if let Some(found) = wanted(one) {
+            for event in &events[seen..] {
+                if let Some(found) = matcher(event) {
                     return found;
                 }
             }
-            seen = told.len();
-            assert!(Instant::now() < end, "timed out waiting for {what}; recorded events: {told:?}");
+            seen = events.len();
+            assert!(Instant::now() < deadline, "timed out waiting for {description}; recorded events: {events:?}");
         }
     }
 
-    pub fn wait_for(&self, expected: &Told) {
-        self.wait(&format!("{expected:?}"), |told| (told == expected).then_some(()));
+    pub fn wait_for(&self, expected: &Event) {
+        self.wait(&format!("{expected:?}"), |event| (event == expected).then_some(()));
     }
 
-    pub fn told(&self) -> Vec<Told> {
-        self.told.lock().clone()
+    pub fn events(&self) -> Vec<Event> {
+        self.events.lock().clone()
     }
 
-    pub fn forget(&self) {
-        self.told.lock().clear();
+    pub fn clear_events(&self) {
+        self.events.lock().clear();
     }
 }
 
-fn now<T>(value: T) -> Awaited<T> {
+fn resolved<T>(value: T) -> ReplyReceiver<T> {
     let (sender, receiver) = oneshot::channel();
     drop(sender.send(value));
     receiver
 }
 
-impl Local for Member {
+impl LocalMember for Member {
     fn identity(&self) -> Identity {
         self.identity.clone()
     }
 
     fn receive(&self, message: Message) -> bool {
-        self.tell(Told::Received(message));
+        self.record(Event::Received(message));
         true
     }
 
-    fn process(&self, message: Message) -> Awaited<Result<(), String>> {
-        if self.refuses.load(Ordering::Relaxed) {
-            return now(Err("raft: stopped".to_owned()));
+    fn process(&self, message: Message) -> ReplyReceiver<Result<(), String>> {
+        if self.rejects_posts.load(Ordering::Relaxed) {
+            return resolved(Err("raft: stopped".to_owned()));
         }
-        self.tell(Told::Processed(message));
-        now(Ok(()))
+        self.record(Event::Processed(message));
+        resolved(Ok(()))
     }
 
     fn report_unreachable(&self, id: u64) {
-        self.tell(Told::Unreachable(id));
+        self.record(Event::Unreachable(id));
     }
 
     fn report_snapshot(&self, id: u64, arrived: bool) {
-        self.tell(Told::Snapshot(id, arrived));
+        self.record(Event::Snapshot(id, arrived));
     }
 
-    fn removed(&self, id: u64) -> bool {
+    fn is_removed(&self, id: u64) -> bool {
         self.removed.lock().contains(&id)
     }
 
-    fn was_removed(&self) {
-        self.tell(Told::WasRemoved);
+    fn on_removed(&self) {
+        self.record(Event::WasRemoved);
     }
 
     fn members(&self) -> Vec<MemberInfo> {
@@ -145,8 +145,8 @@ impl Local for Member {
         ("3.7.0".to_owned(), "3.7.0".to_owned())
     }
 
-    fn promote(&self, id: u64, token: Option<String>) -> Awaited<Result<Vec<MemberInfo>, api::Error>> {
-        now(match (id, token.as_deref()) {
+    fn promote(&self, id: u64, token: Option<String>) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
+        resolved(match (id, token.as_deref()) {
             (1, _) => Err(api::Error::MemberNotFound),
             (2, _) => Err(api::Error::MemberNotLearner),
             (3, _) => Err(api::Error::LearnerNotReady),
@@ -155,37 +155,37 @@ impl Local for Member {
         })
     }
 
-    fn hash_kv(&self, revision: i64) -> Awaited<Result<HashKv, api::Error>> {
-        now(match revision {
+    fn hash_kv(&self, revision: i64) -> ReplyReceiver<Result<HashKv, api::Error>> {
+        resolved(match revision {
             1 => Err(api::Error::Compacted),
             2 => Err(api::Error::FutureRev),
             n => Ok(HashKv { revision: 9, hash: 3_868_138_104, compact_revision: -1, hash_revision: n }),
         })
     }
 
-    fn renew_lease(&self, id: i64) -> Awaited<Result<i64, LeaseRefusal>> {
+    fn renew_lease(&self, id: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
         match id {
-            1 => now(Err(LeaseRefusal::NotFound)),
-            2 => now(Err(LeaseRefusal::NotPrimary)),
-            3 => now(Err(LeaseRefusal::NotCaughtUp)),
-            n => now(Ok(n * 10)),
+            1 => resolved(Err(ForwardedLeaseError::NotFound)),
+            2 => resolved(Err(ForwardedLeaseError::NotPrimary)),
+            3 => resolved(Err(ForwardedLeaseError::NotCaughtUp)),
+            n => resolved(Ok(n * 10)),
         }
     }
 
-    fn lease_time_to_live(&self, id: i64, keys: bool) -> Awaited<Result<LeaseInfo, LeaseRefusal>> {
+    fn lease_time_to_live(&self, id: i64, keys: bool) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
         let keys = if keys { vec!["a".into(), "b".into()] } else { vec![] };
         match id {
-            1 => now(Err(LeaseRefusal::NotFound)),
-            2 => now(Err(LeaseRefusal::Demoted)),
-            n => now(Ok(LeaseInfo { ttl: n, granted_ttl: n * 2, keys })),
+            1 => resolved(Err(ForwardedLeaseError::NotFound)),
+            2 => resolved(Err(ForwardedLeaseError::Demoted)),
+            n => resolved(Ok(LeaseInfo { ttl: n, granted_ttl: n * 2, keys })),
         }
     }
 
-    fn downgrade_enabled(&self) -> Awaited<Result<bool, String>> {
-        now(Ok(true))
+    fn downgrade_enabled(&self) -> ReplyReceiver<Result<bool, String>> {
+        resolved(Ok(true))
     }
 
-    fn receive_image(&self, _: &Message) -> io::Result<Box<dyn ImageSink>> {
+    fn receive_db_snapshot(&self, _: &Message) -> io::Result<Box<dyn DbSnapshotSink>> {
         unreachable!("snapshot sinks are opened by the `Shared` wrapper")
     }
 }
@@ -201,25 +201,25 @@ macro_rules! forwarded {
     )*};
 }
 
-impl Local for Shared {
+impl LocalMember for Shared {
     forwarded! {
         identity() -> Identity;
         receive(message: Message) -> bool;
-        process(message: Message) -> Awaited<Result<(), String>>;
+        process(message: Message) -> ReplyReceiver<Result<(), String>>;
         report_unreachable(id: u64) -> ();
         report_snapshot(id: u64, arrived: bool) -> ();
-        removed(id: u64) -> bool;
-        was_removed() -> ();
+        is_removed(id: u64) -> bool;
+        on_removed() -> ();
         members() -> Vec<MemberInfo>;
         versions() -> (String, String);
-        promote(id: u64, token: Option<String>) -> Awaited<Result<Vec<MemberInfo>, api::Error>>;
-        hash_kv(revision: i64) -> Awaited<Result<HashKv, api::Error>>;
-        renew_lease(id: i64) -> Awaited<Result<i64, LeaseRefusal>>;
-        lease_time_to_live(id: i64, keys: bool) -> Awaited<Result<LeaseInfo, LeaseRefusal>>;
-        downgrade_enabled() -> Awaited<Result<bool, String>>;
+        promote(id: u64, token: Option<String>) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>>;
+        hash_kv(revision: i64) -> ReplyReceiver<Result<HashKv, api::Error>>;
+        renew_lease(id: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>>;
+        lease_time_to_live(id: i64, keys: bool) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>>;
+        downgrade_enabled() -> ReplyReceiver<Result<bool, String>>;
     }
 
-    fn receive_image(&self, _: &Message) -> io::Result<Box<dyn ImageSink>> {
+    fn receive_db_snapshot(&self, _: &Message) -> io::Result<Box<dyn DbSnapshotSink>> {
         Ok(Box::new(Sink { member: self.0.clone(), bytes: Vec::new() }))
     }
 }
@@ -229,7 +229,7 @@ struct Sink {
     bytes: Vec<u8>,
 }
 
-impl ImageSink for Sink {
+impl DbSnapshotSink for Sink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.member.disk_full.load(Ordering::Relaxed) {
             return Err(io::Error::other("no space left on device"));
@@ -239,12 +239,12 @@ impl ImageSink for Sink {
     }
 
     fn finish(self: Box<Self>) -> io::Result<()> {
-        self.member.tell(Told::Image(self.bytes));
+        self.member.record(Event::DbSnapshot(self.bytes));
         Ok(())
     }
 
     fn abandon(self: Box<Self>) {
-        self.member.tell(Told::Abandoned);
+        self.member.record(Event::Abandoned);
     }
 }
 
@@ -258,31 +258,31 @@ pub struct Node {
 
 impl Node {
     pub fn start(id: u64) -> Node {
-        Node::of_cluster(id, CLUSTER)
+        Node::in_cluster(id, CLUSTER)
     }
 
-    pub fn of_cluster(id: u64, cluster: u64) -> Node {
-        Node::on(id, cluster, TcpListener::bind("127.0.0.1:0").unwrap())
+    pub fn in_cluster(id: u64, cluster: u64) -> Node {
+        Node::with_listener(id, cluster, TcpListener::bind("127.0.0.1:0").unwrap())
     }
 
-    pub fn on(id: u64, cluster: u64, listener: TcpListener) -> Node {
-        Node::made(id, cluster, listener, config())
+    pub fn with_listener(id: u64, cluster: u64, listener: TcpListener) -> Node {
+        Node::with_config(id, cluster, listener, config())
     }
 
     /// Starts a node with custom I/O timeouts.
-    pub fn waiting(id: u64, timeouts: Timeouts) -> Node {
+    pub fn with_timeouts(id: u64, timeouts: Timeouts) -> Node {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        Node::made(id, CLUSTER, listener, Config { timeouts, ..config() })
+        Node::with_config(id, CLUSTER, listener, Config { timeouts, ..config() })
     }
 
-    fn made(id: u64, cluster: u64, listener: TcpListener, config: Config) -> Node {
+    fn with_config(id: u64, cluster: u64, listener: TcpListener, config: Config) -> Node {
         let address = listener.local_addr().unwrap();
         let member = Arc::new(Member {
             identity: Identity { member: id, cluster, urls: vec![format!("http://{address}")] },
-            told: Mutex::default(),
-            more: Condvar::new(),
+            events: Mutex::default(),
+            changed: Condvar::new(),
             removed: Mutex::default(),
-            refuses: AtomicBool::new(false),
+            rejects_posts: AtomicBool::new(false),
             disk_full: AtomicBool::new(false),
         });
         let transport = Transport::start(config, Arc::new(Shared(member.clone()))).unwrap();
@@ -294,7 +294,7 @@ impl Node {
         vec![format!("http://{}", self.address)]
     }
 
-    pub fn knows(&self, other: &Node) {
+    pub fn add_peer(&self, other: &Node) {
         self.transport.add_peer(other.id, &other.urls()).unwrap();
     }
 
@@ -325,16 +325,16 @@ pub fn config() -> Config {
 /// Starts one node per ID and makes them all peers of each other.
 pub fn cluster(ids: &[u64]) -> Vec<Node> {
     let nodes: Vec<Node> = ids.iter().map(|id| Node::start(*id)).collect();
-    for one in &nodes {
-        nodes.iter().filter(|other| other.id != one.id).for_each(|other| one.knows(other));
+    for node in &nodes {
+        nodes.iter().filter(|other| other.id != node.id).for_each(|other| node.add_peer(other));
     }
     nodes
 }
 
 /// Waits until a stream is established, by sending messages of type `kind` until one arrives on a stream.
-pub fn streams_stand(from: &Node, to: &Node, kind: MessageType) {
-    let mut by_stream = |told: &Told| match told {
-        Told::Received(m) if m.kind == kind && m.from == from.id => Some(()),
+pub fn wait_for_stream(from: &Node, to: &Node, kind: MessageType) {
+    let mut by_stream = |event: &Event| match event {
+        Event::Received(m) if m.kind == kind && m.from == from.id => Some(()),
         _ => None,
     };
     to.member.wait_with("a message on a stream", &mut by_stream, || from.send(from.message(kind, to.id, 1)));

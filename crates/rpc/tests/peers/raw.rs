@@ -1,6 +1,6 @@
 //! A raw HTTP client for checking the exact bytes on the wire.
 
-use crate::node::{CLUSTER, Node, PATIENCE};
+use crate::node::{CLUSTER, Node, TIMEOUT};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
@@ -14,19 +14,19 @@ pub fn headers(from: u64, more: &str) -> String {
 
 pub fn connect(node: &Node) -> TcpStream {
     let stream = TcpStream::connect(node.address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream
 }
 
 /// An HTTP response: its status, raw head and body.
 #[derive(Debug)]
-pub struct Answer {
+pub struct RawResponse {
     pub status: u16,
     pub head: String,
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl RawResponse {
     pub fn text(&self) -> &str {
         std::str::from_utf8(&self.body).unwrap()
     }
@@ -48,22 +48,22 @@ pub fn read_head(stream: &mut TcpStream) -> String {
 }
 
 /// Sends a request and reads the response. `request` is the method and path. Each line of `headers` must end with CRLF.
-pub fn ask(node: &Node, request: &str, headers: &str, body: &[u8]) -> Answer {
+pub fn round_trip(node: &Node, request: &str, headers: &str, body: &[u8]) -> RawResponse {
     let mut stream = connect(node);
     let length = if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
     write!(stream, "{request} HTTP/1.1\r\n{headers}{length}\r\n").unwrap();
     stream.write_all(body).unwrap();
-    answer(&mut stream)
+    read_response(&mut stream)
 }
 
-pub fn answer(stream: &mut TcpStream) -> Answer {
+pub fn read_response(stream: &mut TcpStream) -> RawResponse {
     let head = read_head(stream);
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-    let mut answer = Answer { status, head, body: Vec::new() };
-    let len = answer.header("Content-Length").map_or(0, |n| n.parse().unwrap());
-    answer.body = vec![0; len];
-    stream.read_exact(&mut answer.body).unwrap();
-    answer
+    let mut response = RawResponse { status, head, body: Vec::new() };
+    let len = response.header("Content-Length").map_or(0, |n| n.parse().unwrap());
+    response.body = vec![0; len];
+    stream.read_exact(&mut response.body).unwrap();
+    response
 }
 
 /// Opens a stream as peer `from` and reads the response head.

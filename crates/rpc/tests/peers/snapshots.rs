@@ -1,9 +1,9 @@
 //! Tests of database snapshot transfers between members.
 
-use crate::node::{Node, PATIENCE, Told};
+use crate::node::{Node, TIMEOUT, Event};
 use crate::raw;
 use api::raft::{ConfState, Message, MessageType as T, Snapshot, SnapshotMetadata};
-use rpc::peer::Image;
+use rpc::peer::DbSnapshotSource;
 use sha2::{Digest, Sha256};
 use std::io::{self, Read, Write};
 use std::net::TcpListener;
@@ -12,19 +12,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 /// A database snapshot with pseudorandom content, so that no two chunks are equal.
-struct Made {
+struct TestDbSnapshot {
     bytes: Vec<u8>,
     damaged: AtomicBool,
 }
 
-impl Made {
-    fn new(len: usize) -> Arc<Made> {
+impl TestDbSnapshot {
+    fn new(len: usize) -> Arc<TestDbSnapshot> {
         let bytes = (0..len).map(|i| (i.wrapping_mul(2_654_435_761) >> 11) as u8).collect();
-        Arc::new(Made { bytes, damaged: AtomicBool::new(false) })
+        Arc::new(TestDbSnapshot { bytes, damaged: AtomicBool::new(false) })
     }
 }
 
-impl Image for Made {
+impl DbSnapshotSource for TestDbSnapshot {
     fn len(&self) -> u64 {
         self.bytes.len() as u64
     }
@@ -46,23 +46,23 @@ fn message(from: u64, to: u64, index: u64) -> Message {
     Message { kind: T::MsgSnap, to, from, term: 5, snapshot, ..Message::default() }
 }
 
-fn snapshot_of(told: &Told) -> Option<(u64, bool)> {
-    match told {
-        Told::Snapshot(id, arrived) => Some((*id, *arrived)),
+fn snapshot_report(event: &Event) -> Option<(u64, bool)> {
+    match event {
+        Event::Snapshot(id, arrived) => Some((*id, *arrived)),
         _ => None,
     }
 }
 
 #[test]
-fn an_image_of_20_mib_arrives_whole_before_its_message() {
+fn db_snapshot_is_stored_before_message_is_processed() {
     let (a, b) = (Node::start(1), Node::start(2));
-    a.knows(&b);
-    let image = Made::new((20 << 20) + 123);
-    a.transport.send_snapshot(message(1, 2, 42), image.clone());
-    assert_eq!(a.member.wait("report", snapshot_of), (2, true));
-    let told = b.member.told();
-    let [Told::Image(arrived), Told::Processed(m)] = &told[..] else { panic!("expected a snapshot and a message, got {} events", told.len()) };
-    assert_eq!(Sha256::digest(arrived), Sha256::digest(&image.bytes));
+    a.add_peer(&b);
+    let db = TestDbSnapshot::new((20 << 20) + 123);
+    a.transport.send_snapshot(message(1, 2, 42), db.clone());
+    assert_eq!(a.member.wait("report", snapshot_report), (2, true));
+    let events = b.member.events();
+    let [Event::DbSnapshot(arrived), Event::Processed(m)] = &events[..] else { panic!("expected a snapshot and a message, got {} events", events.len()) };
+    assert_eq!(Sha256::digest(arrived), Sha256::digest(&db.bytes));
     assert_eq!(*m, message(1, 2, 42));
     let sender = a.transport.metrics().into_iter().find(|m| m.id == 2).unwrap();
     assert_eq!((sender.snapshot_sent, sender.snapshot_sending, sender.snapshot_send_failures), (1, 0, 0));
@@ -71,39 +71,39 @@ fn an_image_of_20_mib_arrives_whole_before_its_message() {
     assert_eq!((receiver.snapshot_received, receiver.snapshot_receiving), (1, 0));
     assert!(receiver.received_bytes > 20 << 20);
     // The sender must release the database snapshot after the transfer.
-    a.member.wait_with("release", &mut |_| (Arc::strong_count(&image) == 1).then_some(()), || ());
+    a.member.wait_with("release", &mut |_| (Arc::strong_count(&db) == 1).then_some(()), || ());
 }
 
 #[test]
-fn an_image_that_cannot_be_stored_is_a_failure() {
+fn receiver_write_error_fails_transfer() {
     let (a, b) = (Node::start(1), Node::start(2));
-    a.knows(&b);
+    a.add_peer(&b);
     b.member.disk_full.store(true, Ordering::Relaxed);
-    a.transport.send_snapshot(message(1, 2, 42), Made::new(1 << 20));
-    assert_eq!(a.member.wait("report", snapshot_of), (2, false));
-    assert!(a.member.told().contains(&Told::Unreachable(2)));
-    assert_eq!(b.member.told(), [Told::Abandoned]);
+    a.transport.send_snapshot(message(1, 2, 42), TestDbSnapshot::new(1 << 20));
+    assert_eq!(a.member.wait("report", snapshot_report), (2, false));
+    assert!(a.member.events().contains(&Event::Unreachable(2)));
+    assert_eq!(b.member.events(), [Event::Abandoned]);
     b.member.disk_full.store(false, Ordering::Relaxed);
-    a.member.forget();
-    a.transport.send_snapshot(message(1, 2, 43), Made::new(1 << 20));
-    assert_eq!(a.member.wait("report", snapshot_of), (2, true));
+    a.member.clear_events();
+    a.transport.send_snapshot(message(1, 2, 43), TestDbSnapshot::new(1 << 20));
+    assert_eq!(a.member.wait("report", snapshot_report), (2, true));
 }
 
 #[test]
-fn an_image_that_cannot_be_read_is_cut_and_abandoned() {
+fn sender_read_error_aborts_transfer() {
     let (a, b) = (Node::start(1), Node::start(2));
-    a.knows(&b);
+    a.add_peer(&b);
     // The readable first half exceeds the sender's buffers, so some data has been sent when the read fails.
-    let image = Made::new(20 << 20);
-    image.damaged.store(true, Ordering::Relaxed);
-    a.transport.send_snapshot(message(1, 2, 42), image);
-    assert_eq!(a.member.wait("report", snapshot_of), (2, false));
-    b.member.wait_for(&Told::Abandoned);
-    assert!(!b.member.told().iter().any(|told| matches!(told, Told::Processed(_) | Told::Image(_))));
+    let db = TestDbSnapshot::new(20 << 20);
+    db.damaged.store(true, Ordering::Relaxed);
+    a.transport.send_snapshot(message(1, 2, 42), db);
+    assert_eq!(a.member.wait("report", snapshot_report), (2, false));
+    b.member.wait_for(&Event::Abandoned);
+    assert!(!b.member.events().iter().any(|event| matches!(event, Event::Processed(_) | Event::DbSnapshot(_))));
 }
 
 #[test]
-fn a_sender_that_dies_half_way_leaves_nothing() {
+fn truncated_db_snapshot_is_discarded() {
     let node = Node::start(1);
     let mut stream = raw::connect(&node);
     let headers = raw::headers(2, "Transfer-Encoding: chunked\r\n");
@@ -114,16 +114,16 @@ fn a_sender_that_dies_half_way_leaves_nothing() {
     stream.write_all(&body).unwrap();
     stream.write_all(b"\r\n").unwrap();
     drop(stream);
-    node.member.wait_for(&Told::Abandoned);
-    assert_eq!(node.member.told(), [Told::Abandoned]);
+    node.member.wait_for(&Event::Abandoned);
+    assert_eq!(node.member.events(), [Event::Abandoned]);
 }
 
 #[test]
-fn the_bytes_of_a_snapshot_are_etcd_s() {
+fn snapshot_request_matches_go() {
     let node = Node::start(1);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     node.transport.add_peer(2, &[format!("http://{}", listener.local_addr().unwrap())]).unwrap();
-    node.transport.send_snapshot(message(1, 2, 42), Made::new(1000));
+    node.transport.send_snapshot(message(1, 2, 42), TestDbSnapshot::new(1000));
     // Skip the connections of stream readers and probes.
     let (mut stream, head) = loop {
         let (mut stream, _) = listener.accept().unwrap();
@@ -148,22 +148,22 @@ fn the_bytes_of_a_snapshot_are_etcd_s() {
         body.extend_from_slice(&chunk);
     }
     let message = message(1, 2, 42).encode();
-    assert_eq!(body, [&(message.len() as u64).to_be_bytes()[..], &message, &Made::new(1000).bytes].concat());
+    assert_eq!(body, [&(message.len() as u64).to_be_bytes()[..], &message, &TestDbSnapshot::new(1000).bytes].concat());
     stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
-    assert_eq!(node.member.wait("report", snapshot_of), (2, true));
+    assert_eq!(node.member.wait("report", snapshot_report), (2, true));
 }
 
 #[test]
-fn one_image_at_a_time_goes_to_a_peer() {
+fn concurrent_db_snapshot_to_same_peer_is_rejected() {
     let node = Node::start(1);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     node.transport.add_peer(2, &[format!("http://{}", listener.local_addr().unwrap())]).unwrap();
-    node.transport.send_snapshot(message(1, 2, 42), Made::new(1 << 20));
-    node.transport.send_snapshot(message(1, 2, 43), Made::new(1 << 20));
-    assert_eq!(node.member.wait("report", snapshot_of), (2, false));
-    assert!(!node.member.told().contains(&Told::Unreachable(2)));
+    node.transport.send_snapshot(message(1, 2, 42), TestDbSnapshot::new(1 << 20));
+    node.transport.send_snapshot(message(1, 2, 43), TestDbSnapshot::new(1 << 20));
+    assert_eq!(node.member.wait("report", snapshot_report), (2, false));
+    assert!(!node.member.events().contains(&Event::Unreachable(2)));
     // The first transfer continues until the peer closes the connection.
-    node.member.forget();
+    node.member.clear_events();
     let posted = loop {
         let (mut stream, _) = listener.accept().unwrap();
         if raw::read_head(&mut stream).starts_with("POST") {
@@ -171,13 +171,13 @@ fn one_image_at_a_time_goes_to_a_peer() {
         }
     };
     drop(posted);
-    assert_eq!(node.member.wait("report", snapshot_of), (2, false));
-    node.transport.send_snapshot(message(1, 9, 43), Made::new(1));
-    assert_eq!(node.member.wait("report", |t| snapshot_of(t).filter(|(id, _)| *id == 9)), (9, false));
+    assert_eq!(node.member.wait("report", snapshot_report), (2, false));
+    node.transport.send_snapshot(message(1, 9, 43), TestDbSnapshot::new(1));
+    assert_eq!(node.member.wait("report", |t| snapshot_report(t).filter(|(id, _)| *id == 9)), (9, false));
 }
 
 #[test]
-fn an_image_of_an_earlier_term_gives_way() {
+fn later_term_replaces_running_transfer() {
     let node = Node::start(1);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     node.transport.add_peer(2, &[format!("http://{}", listener.local_addr().unwrap())]).unwrap();
@@ -188,50 +188,50 @@ fn an_image_of_an_earlier_term_gives_way() {
         }
     };
     // This exceeds the socket buffers, so the transfer stays in progress until it is read.
-    let image = Made::new(20 << 20);
-    node.transport.send_snapshot(message(1, 2, 42), image.clone());
+    let db = TestDbSnapshot::new(20 << 20);
+    node.transport.send_snapshot(message(1, 2, 42), db.clone());
     let mut first = posted();
-    node.transport.send_snapshot(Message { term: 6, ..message(1, 2, 42) }, Made::new(1000));
-    assert_eq!(node.member.told().iter().find_map(snapshot_of), None, "a snapshot of a later term must not be rejected");
+    node.transport.send_snapshot(Message { term: 6, ..message(1, 2, 42) }, TestDbSnapshot::new(1000));
+    assert_eq!(node.member.events().iter().find_map(snapshot_report), None, "a snapshot of a later term must not be rejected");
     let mut second = posted();
     // The first transfer is truncated, and its database snapshot is released.
     let mut bytes = Vec::new();
     drop(first.read_to_end(&mut bytes));
     assert!(!bytes.ends_with(b"\r\n0\r\n\r\n"), "{} bytes", bytes.len());
-    let end = Instant::now() + PATIENCE;
-    while Arc::strong_count(&image) > 1 {
-        assert!(Instant::now() < end, "the first database snapshot was not released");
+    let deadline = Instant::now() + TIMEOUT;
+    while Arc::strong_count(&db) > 1 {
+        assert!(Instant::now() < deadline, "the first database snapshot was not released");
         std::thread::yield_now();
     }
     while raw::read_chunk(&mut second).is_some() {}
     second.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
-    assert_eq!(node.member.wait("report", snapshot_of), (2, true));
-    assert_eq!(node.member.told().iter().filter_map(snapshot_of).count(), 1);
+    assert_eq!(node.member.wait("report", snapshot_report), (2, true));
+    assert_eq!(node.member.events().iter().filter_map(snapshot_report).count(), 1);
 }
 
 #[test]
-fn a_removed_member_that_sends_an_image_is_told() {
+fn member_detects_its_removal_from_snapshot_response() {
     let (a, b) = (Node::start(1), Node::start(2));
     // Send as a different removed member, so that the streams do not detect the removal first.
     b.member.removed.lock().insert(3);
-    a.knows(&b);
-    a.transport.send_snapshot(message(3, 2, 42), Made::new(10));
-    a.member.wait_for(&Told::WasRemoved);
+    a.add_peer(&b);
+    a.transport.send_snapshot(message(3, 2, 42), TestDbSnapshot::new(10));
+    a.member.wait_for(&Event::WasRemoved);
 }
 
 #[test]
-fn a_connection_that_is_silent_for_five_seconds_is_closed() {
+fn idle_connection_is_closed_after_five_seconds() {
     let node = Node::start(1);
     let begin = std::time::Instant::now();
     let mut idle = raw::connect(&node);
-    let mut within = raw::connect(&node);
-    write!(within, "POST /raft HTTP/1.1\r\n{}Content-Length: 10\r\n\r\nabc", raw::headers(2, "")).unwrap();
-    let mut kept = raw::connect(&node);
-    write!(kept, "GET /version HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
-    assert_eq!(raw::answer(&mut kept).status, 200);
-    for stream in [&mut idle, &mut within, &mut kept] {
+    let mut mid_request = raw::connect(&node);
+    write!(mid_request, "POST /raft HTTP/1.1\r\n{}Content-Length: 10\r\n\r\nabc", raw::headers(2, "")).unwrap();
+    let mut kept_alive = raw::connect(&node);
+    write!(kept_alive, "GET /version HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
+    assert_eq!(raw::read_response(&mut kept_alive).status, 200);
+    for stream in [&mut idle, &mut mid_request, &mut kept_alive] {
         drop(stream.read_to_end(&mut Vec::new()));
-        let took = begin.elapsed().as_millis();
-        assert!((4500..9000).contains(&took), "{took} ms");
+        let elapsed_ms = begin.elapsed().as_millis();
+        assert!((4500..9000).contains(&elapsed_ms), "{elapsed_ms} ms");
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the I/O timeouts and the source address of peer connections.
 
-use crate::node::{Node, PATIENCE};
-use rpc::peer::{Connector, Dial, Timeouts, Transport, Url};
+use crate::node::{Node, TIMEOUT};
+use rpc::peer::{Connector, PeerConnector, Timeouts, Transport, Url};
 use std::io;
 use std::net::{IpAddr, TcpListener};
 use std::pin::Pin;
@@ -14,29 +14,29 @@ const HOUR: Duration = Duration::from_secs(3600);
 const SHORT: Duration = Duration::from_millis(100);
 
 /// A connection whose peer stays connected, but either sends nothing or sends a request and never reads the response. Dropping it closes a channel that the test observes.
-struct Stuck {
-    said: &'static [u8],
-    takes: bool,
-    _given_up: Sender<()>,
+struct StalledConnection {
+    input: &'static [u8],
+    is_writable: bool,
+    _on_drop: Sender<()>,
 }
 
-impl AsyncRead for Stuck {
+impl AsyncRead for StalledConnection {
     fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.said.is_empty() {
+        if self.input.is_empty() {
             return Poll::Pending;
         }
-        into.put_slice(std::mem::take(&mut self.said));
+        into.put_slice(std::mem::take(&mut self.input));
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Stuck {
+impl AsyncWrite for StalledConnection {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if self.takes { Poll::Ready(Ok(bytes.len())) } else { Poll::Pending }
+        if self.is_writable { Poll::Ready(Ok(bytes.len())) } else { Poll::Pending }
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.takes { Poll::Ready(Ok(())) } else { Poll::Pending }
+        if self.is_writable { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -44,41 +44,41 @@ impl AsyncWrite for Stuck {
     }
 }
 
-fn serve(transport: &Transport, said: &'static [u8]) -> Receiver<()> {
-    let (given_up, gone) = channel();
-    transport.serve(Box::new(Stuck { said, takes: said.is_empty(), _given_up: given_up }));
-    gone
+fn serve(transport: &Transport, input: &'static [u8]) -> Receiver<()> {
+    let (on_drop, dropped) = channel();
+    transport.serve(Box::new(StalledConnection { input, is_writable: input.is_empty(), _on_drop: on_drop }));
+    dropped
 }
 
 /// Compares a one-hour timeout with a short one, to check that the read and write timeouts each apply only to their own direction.
 #[test]
-fn connections_of_peers_wait_as_long_as_the_settings_say() {
+fn read_and_write_timeouts_are_configurable() {
     let request = b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n";
-    for (said, patient, impatient) in [
+    for (input, long, short) in [
         (&b""[..], Timeouts { read: HOUR, write: SHORT }, Timeouts { read: SHORT, write: HOUR }),
         (request, Timeouts { read: HOUR, write: HOUR }, Timeouts { read: HOUR, write: SHORT }),
     ] {
-        let [patient, impatient] = [patient, impatient].map(|timeouts| Node::waiting(1, timeouts));
-        let stays = serve(&patient.transport, said);
-        let goes = serve(&impatient.transport, said);
-        let told = goes.recv_timeout(PATIENCE);
-        assert_eq!(told, Err(std::sync::mpsc::RecvTimeoutError::Disconnected), "the connection with the short timeout must be closed");
-        assert_eq!(stays.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty), "the connection with the long timeout must stay open");
+        let [long, short] = [long, short].map(|timeouts| Node::with_timeouts(1, timeouts));
+        let kept_open = serve(&long.transport, input);
+        let closed = serve(&short.transport, input);
+        let result = closed.recv_timeout(TIMEOUT);
+        assert_eq!(result, Err(std::sync::mpsc::RecvTimeoutError::Disconnected), "the connection with the short timeout must be closed");
+        assert_eq!(kept_open.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty), "the connection with the long timeout must stay open");
     }
 }
 
 #[tokio::test]
-async fn connections_to_peers_come_from_the_address_that_was_asked_for() {
+async fn connections_use_configured_source_address() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = Url::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
     for from in [None, Some(IpAddr::from([127, 0, 0, 9]))] {
-        let live = tls::Live::open(tls::Settings::default()).unwrap();
-        let dial = Dial::new(live, from);
-        let _connection = dial.connect(&url).await.unwrap();
+        let live = tls::CertStore::open(tls::Settings::default()).unwrap();
+        let connector = PeerConnector::new(live, from);
+        let _connection = connector.connect(&url).await.unwrap();
         let (_, remote) = listener.accept().unwrap();
         assert_eq!(remote.ip(), from.unwrap_or([127, 0, 0, 1].into()));
     }
-    let live = tls::Live::open(tls::Settings::default()).unwrap();
-    let refused = Dial::new(live, Some(IpAddr::from([192, 0, 2, 1]))).connect(&url).await;
+    let live = tls::CertStore::open(tls::Settings::default()).unwrap();
+    let refused = PeerConnector::new(live, Some(IpAddr::from([192, 0, 2, 1]))).connect(&url).await;
     assert!(refused.is_err(), "binding to a non-local address must fail");
 }

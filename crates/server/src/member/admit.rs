@@ -1,7 +1,7 @@
 //! Admission control: the checks that a request must pass before it is proposed or served as a read.
 
-use super::{Internal, Member, Output, Reading, Waiter, request_timeout_ms};
-use crate::{Request, Response, Who, access};
+use super::{Internal, Member, Output, PendingRead, Waiter, request_timeout_ms};
+use crate::{Request, Response, Principal, access};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use store::auth::Claim;
@@ -14,149 +14,149 @@ const APPLY_GAP_PRIORITY_MAX: u64 = 10_000;
 
 impl<T> Member<T> {
     /// Submits a request with the member's own root permissions. The response is delivered as an [`Output`] that carries `responder`.
-    pub fn call(&mut self, now_ms: u64, ticket: T, request: Request) {
-        self.call_as(now_ms, ticket, &Who::Member, request);
+    pub fn call(&mut self, now_ms: u64, responder: T, request: Request) {
+        self.call_as(now_ms, responder, &Principal::Member, request);
     }
 
     /// Submits a request on behalf of `principal`. The response is delivered as an [`Output`] that carries `responder`. A Snapshot request yields [`Output::Snapshot`] once the backend is flushed.
-    pub fn call_as(&mut self, now_ms: u64, ticket: T, who: &Who, request: Request) {
+    pub fn call_as(&mut self, now_ms: u64, responder: T, principal: &Principal, request: Request) {
         self.now_ms = self.now_ms.max(now_ms);
         if self.stopping {
-            return self.reply(ticket, Err(api::Error::Stopped));
+            return self.reply(responder, Err(api::Error::Stopped));
         }
-        if let Err((ticket, e)) = self.admit(ticket, who, request) {
-            self.reply(ticket, Err(e));
+        if let Err((responder, e)) = self.admit(responder, principal, request) {
+            self.reply(responder, Err(e));
         }
     }
 
-    fn admit(&mut self, ticket: T, who: &Who, request: Request) -> Result<(), (T, api::Error)> {
-        if let Err(e) = access::check_admission(who, &request, &self.applied, &mut self.looked) {
-            return Err((ticket, e));
+    fn admit(&mut self, responder: T, principal: &Principal, request: Request) -> Result<(), (T, api::Error)> {
+        if let Err(e) = access::check_admission(principal, &request, &self.applied, &mut self.lease_access) {
+            return Err((responder, e));
         }
         match request {
             Request::Range(r) => match validate::check_range(&r) {
-                Err(e) => Err((ticket, e)),
-                Ok(()) if r.serializable => self.read_now(ticket, who, Request::Range(r)),
-                Ok(()) if self.is_learner() => Err((ticket, api::Error::NotSupportedForLearner)),
-                Ok(()) => self.read(ticket, who, Request::Range(r)),
+                Err(e) => Err((responder, e)),
+                Ok(()) if r.serializable => self.read_now(responder, principal, Request::Range(r)),
+                Ok(()) if self.is_learner() => Err((responder, api::Error::NotSupportedForLearner)),
+                Ok(()) => self.read(responder, principal, Request::Range(r)),
             },
             Request::Put(r) => {
-                let Some(ticket) = self.with_space(ticket, validate::put_cost(&r)) else { return Ok(()) };
+                let Some(responder) = self.check_space(responder, validate::put_cost(&r)) else { return Ok(()) };
                 match validate::check_put(&r) {
-                    Err(e) => Err((ticket, e)),
-                    Ok(()) => self.propose(ticket, who, |q| q.put = Some(r)),
+                    Err(e) => Err((responder, e)),
+                    Ok(()) => self.propose(responder, principal, |q| q.put = Some(r)),
                 }
             }
             Request::DeleteRange(r) => match validate::check_delete_range(&r) {
-                Err(e) => Err((ticket, e)),
-                Ok(()) => self.propose(ticket, who, |q| q.delete_range = Some(r)),
+                Err(e) => Err((responder, e)),
+                Ok(()) => self.propose(responder, principal, |q| q.delete_range = Some(r)),
             },
-            Request::Txn(r) => self.admit_txn(ticket, who, r),
+            Request::Txn(r) => self.admit_txn(responder, principal, r),
             Request::Compact(r) => {
                 let wrap = if r.physical { Waiter::Physical } else { Waiter::Client };
-                self.propose_with(ticket, who, wrap, |q| q.compaction = Some(r))
+                self.propose_with(responder, principal, wrap, |q| q.compaction = Some(r))
             }
-            Request::LeaseGrant(r) => self.admit_grant(ticket, who, r),
+            Request::LeaseGrant(r) => self.admit_grant(responder, principal, r),
             Request::LeaseRevoke(r) => {
-                let gap = if self.config.choices.priority_request { APPLY_GAP_PRIORITY_MAX } else { APPLY_GAP_MAX };
-                self.propose_within(gap, ticket, who, Waiter::Client, |q| q.lease_revoke = Some(r))
+                let gap = if self.config.tuning.priority_request { APPLY_GAP_PRIORITY_MAX } else { APPLY_GAP_MAX };
+                self.propose_within(gap, responder, principal, Waiter::Client, |q| q.lease_revoke = Some(r))
             }
-            Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) => self.ask_lessor(ticket, who, request),
-            Request::LeaseLeases(_) => self.list_leases(ticket),
-            Request::Alarm(r) => self.propose(ticket, who, |q| q.alarm = Some(r)),
-            Request::Status(_) => self.status(ticket),
+            Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) => self.admit_lease_request(responder, principal, request),
+            Request::LeaseLeases(_) => self.list_leases(responder),
+            Request::Alarm(r) => self.propose(responder, principal, |q| q.alarm = Some(r)),
+            Request::Status(_) => self.status(responder),
             Request::Defragment(_) => {
                 tracing::info!("starting defragment");
-                self.checkpointing.defragments.push(ticket);
+                self.flush.defragments.push(responder);
                 Ok(())
             }
             Request::Snapshot(_) => {
-                self.checkpointing.snapshots.push(ticket);
+                self.flush.snapshots.push(responder);
                 Ok(())
             }
-            Request::Hash(_) | Request::HashKv(_) => self.read_now(ticket, who, request),
-            Request::MoveLeader(r) => self.move_leader(ticket, r.target_id),
-            Request::Downgrade(r) => self.downgrade(ticket, who, r),
-            Request::MemberList(ref r) if r.linearizable => self.read(ticket, who, request),
-            Request::MemberList(_) => self.read_now(ticket, who, request),
+            Request::Hash(_) | Request::HashKv(_) => self.read_now(responder, principal, request),
+            Request::MoveLeader(r) => self.move_leader(responder, r.target_id),
+            Request::Downgrade(r) => self.downgrade(responder, principal, r),
+            Request::MemberList(ref r) if r.linearizable => self.read(responder, principal, request),
+            Request::MemberList(_) => self.read_now(responder, principal, request),
             Request::MemberAdd(_) | Request::MemberRemove(_) | Request::MemberUpdate(_) | Request::MemberPromote(_) => {
-                self.change_membership(ticket, who, request)
+                self.change_membership(responder, principal, request)
             }
-            Request::AssignToken(r) => self.propose(ticket, &Who::Stranger, |q| q.authenticate = Some(r)),
-            Request::Authenticate(_) => Err((ticket, api::Error::Other("internal error: Authenticate must be handled before it reaches raft".into()))),
-            other => self.admit_auth(ticket, who, other),
+            Request::AssignToken(r) => self.propose(responder, &Principal::Anonymous, |q| q.authenticate = Some(r)),
+            Request::Authenticate(_) => Err((responder, api::Error::Other("internal error: Authenticate must be handled before it reaches raft".into()))),
+            other => self.admit_auth(responder, principal, other),
         }
     }
 
     /// Admits an auth, user or role request. All of them go through raft, even the read-only ones.
-    fn admit_auth(&mut self, ticket: T, who: &Who, request: Request) -> Result<(), (T, api::Error)> {
+    fn admit_auth(&mut self, responder: T, principal: &Principal, request: Request) -> Result<(), (T, api::Error)> {
         // Reject overlong names, because applying such an entry crashes Go etcd members.
         if let Request::UserAdd(pb::AuthUserAddRequest { name, .. }) | Request::RoleAdd(pb::AuthRoleAddRequest { name }) =
             &request
             && let Err(e) = validate::check_name(name)
         {
-            return Err((ticket, e));
+            return Err((responder, e));
         }
         match request {
-            Request::AuthEnable(r) => self.propose(ticket, who, |q| q.auth_enable = Some(r)),
-            Request::AuthDisable(r) => self.propose(ticket, who, |q| q.auth_disable = Some(r)),
-            Request::AuthStatus(r) => self.propose(ticket, who, |q| q.auth_status = Some(r)),
-            Request::UserAdd(r) => self.propose(ticket, who, |q| q.auth_user_add = Some(r)),
-            Request::UserGet(r) => self.propose(ticket, who, |q| q.auth_user_get = Some(r)),
-            Request::UserList(r) => self.propose(ticket, who, |q| q.auth_user_list = Some(r)),
-            Request::UserDelete(r) => self.propose(ticket, who, |q| q.auth_user_delete = Some(r)),
-            Request::UserChangePassword(r) => self.propose(ticket, who, |q| q.auth_user_change_password = Some(r)),
-            Request::UserGrantRole(r) => self.propose(ticket, who, |q| q.auth_user_grant_role = Some(r)),
-            Request::UserRevokeRole(r) => self.propose(ticket, who, |q| q.auth_user_revoke_role = Some(r)),
-            Request::RoleAdd(r) => self.propose(ticket, who, |q| q.auth_role_add = Some(r)),
-            Request::RoleGet(r) => self.propose(ticket, who, |q| q.auth_role_get = Some(r)),
-            Request::RoleList(r) => self.propose(ticket, who, |q| q.auth_role_list = Some(r)),
-            Request::RoleDelete(r) => self.propose(ticket, who, |q| q.auth_role_delete = Some(r)),
-            Request::RoleGrantPermission(r) => self.propose(ticket, who, |q| q.auth_role_grant_permission = Some(r)),
-            Request::RoleRevokePermission(r) => self.propose(ticket, who, |q| q.auth_role_revoke_permission = Some(r)),
-            _ => Err((ticket, api::Error::Other("internal error: not an auth request".into()))),
+            Request::AuthEnable(r) => self.propose(responder, principal, |q| q.auth_enable = Some(r)),
+            Request::AuthDisable(r) => self.propose(responder, principal, |q| q.auth_disable = Some(r)),
+            Request::AuthStatus(r) => self.propose(responder, principal, |q| q.auth_status = Some(r)),
+            Request::UserAdd(r) => self.propose(responder, principal, |q| q.auth_user_add = Some(r)),
+            Request::UserGet(r) => self.propose(responder, principal, |q| q.auth_user_get = Some(r)),
+            Request::UserList(r) => self.propose(responder, principal, |q| q.auth_user_list = Some(r)),
+            Request::UserDelete(r) => self.propose(responder, principal, |q| q.auth_user_delete = Some(r)),
+            Request::UserChangePassword(r) => self.propose(responder, principal, |q| q.auth_user_change_password = Some(r)),
+            Request::UserGrantRole(r) => self.propose(responder, principal, |q| q.auth_user_grant_role = Some(r)),
+            Request::UserRevokeRole(r) => self.propose(responder, principal, |q| q.auth_user_revoke_role = Some(r)),
+            Request::RoleAdd(r) => self.propose(responder, principal, |q| q.auth_role_add = Some(r)),
+            Request::RoleGet(r) => self.propose(responder, principal, |q| q.auth_role_get = Some(r)),
+            Request::RoleList(r) => self.propose(responder, principal, |q| q.auth_role_list = Some(r)),
+            Request::RoleDelete(r) => self.propose(responder, principal, |q| q.auth_role_delete = Some(r)),
+            Request::RoleGrantPermission(r) => self.propose(responder, principal, |q| q.auth_role_grant_permission = Some(r)),
+            Request::RoleRevokePermission(r) => self.propose(responder, principal, |q| q.auth_role_revoke_permission = Some(r)),
+            _ => Err((responder, api::Error::Other("internal error: not an auth request".into()))),
         }
     }
 
-    fn admit_txn(&mut self, ticket: T, who: &Who, r: pb::TxnRequest) -> Result<(), (T, api::Error)> {
+    fn admit_txn(&mut self, responder: T, principal: &Principal, r: pb::TxnRequest) -> Result<(), (T, api::Error)> {
         if validate::is_read_only(&r) {
             if let Err(e) = validate::check_txn(&r, self.config.max_txn_ops) {
-                return Err((ticket, e));
+                return Err((responder, e));
             }
             return match validate::is_serializable(&r) {
-                true => self.read_now(ticket, who, Request::Txn(r)),
-                false => self.read(ticket, who, Request::Txn(r)),
+                true => self.read_now(responder, principal, Request::Txn(r)),
+                false => self.read(responder, principal, Request::Txn(r)),
             };
         }
-        let Some(ticket) = self.with_space(ticket, validate::txn_cost(&r)) else { return Ok(()) };
+        let Some(responder) = self.check_space(responder, validate::txn_cost(&r)) else { return Ok(()) };
         match validate::check_txn(&r, self.config.max_txn_ops) {
-            Err(e) => Err((ticket, e)),
-            Ok(()) => self.propose(ticket, who, |q| q.txn = Some(r)),
+            Err(e) => Err((responder, e)),
+            Ok(()) => self.propose(responder, principal, |q| q.txn = Some(r)),
         }
     }
 
-    fn admit_grant(&mut self, ticket: T, who: &Who, mut r: pb::LeaseGrantRequest) -> Result<(), (T, api::Error)> {
-        let Some(ticket) = self.with_space(ticket, validate::LEASE_GRANT_COST) else { return Ok(()) };
-        if let Err(e) = access::check_user(who, &self.applied) {
-            return Err((ticket, e));
+    fn admit_grant(&mut self, responder: T, principal: &Principal, mut r: pb::LeaseGrantRequest) -> Result<(), (T, api::Error)> {
+        let Some(responder) = self.check_space(responder, validate::LEASE_GRANT_COST) else { return Ok(()) };
+        if let Err(e) = access::check_user(principal, &self.applied) {
+            return Err((responder, e));
         }
         while r.id == 0 {
-            r.id = i64::try_from(self.ids.draw() & 0x7fff_ffff_ffff_ffff).expect("the top bit is clear");
+            r.id = i64::try_from(self.ids.next_id() & 0x7fff_ffff_ffff_ffff).expect("the top bit is clear");
         }
-        self.propose(ticket, who, |q| q.lease_grant = Some(r))
+        self.propose(responder, principal, |q| q.lease_grant = Some(r))
     }
 
     /// Returns `responder` if the disk and the quota allow `cost` more bytes, and otherwise rejects the request. A full disk raises no alarm, so writes resume as soon as space is freed.
-    fn with_space(&mut self, ticket: T, cost: i64) -> Option<T> {
-        if cost > 0 && !self.has_room() {
-            self.reply(ticket, Err(api::Error::NoSpace));
+    fn check_space(&mut self, responder: T, cost: i64) -> Option<T> {
+        if cost > 0 && !self.has_space() {
+            self.reply(responder, Err(api::Error::NoSpace));
             return None;
         }
         if !self.check_quota(cost) {
-            self.refuse_for_space(ticket);
+            self.reject_over_quota(responder);
             return None;
         }
-        Some(ticket)
+        Some(responder)
     }
 
     fn check_quota(&self, cost: i64) -> bool {
@@ -164,10 +164,10 @@ impl<T> Member<T> {
     }
 
     /// Proposes the NOSPACE alarm, and fails the request once the alarm is active.
-    pub(super) fn refuse_for_space(&mut self, ticket: T) {
+    pub(super) fn reject_over_quota(&mut self, responder: T) {
         self.log_quota_exceeded();
         let alarm = self.nospace_alarm();
-        self.propose_as(Waiter::NoSpace(ticket), |q| q.alarm = Some(alarm));
+        self.propose_as(Waiter::NoSpace(responder), |q| q.alarm = Some(alarm));
     }
 
     pub(super) fn nospace_alarm(&self) -> pb::AlarmRequest {
@@ -188,52 +188,52 @@ impl<T> Member<T> {
     /// Proposes on behalf of a client.
     pub(super) fn propose(
         &mut self,
-        ticket: T,
-        who: &Who,
+        responder: T,
+        principal: &Principal,
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) -> Result<(), (T, api::Error)> {
-        self.propose_with(ticket, who, Waiter::Client, fill)
+        self.propose_with(responder, principal, Waiter::Client, fill)
     }
 
     fn propose_with(
         &mut self,
-        ticket: T,
-        who: &Who,
+        responder: T,
+        principal: &Principal,
         wrap: fn(T) -> Waiter<T>,
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) -> Result<(), (T, api::Error)> {
-        self.propose_within(APPLY_GAP_MAX, ticket, who, wrap, fill)
+        self.propose_within(APPLY_GAP_MAX, responder, principal, wrap, fill)
     }
 
     /// Proposes if no more than `gap` entries are committed and not applied.
     fn propose_within(
         &mut self,
         gap: u64,
-        ticket: T,
-        who: &Who,
+        responder: T,
+        principal: &Principal,
         wrap: fn(T) -> Waiter<T>,
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) -> Result<(), (T, api::Error)> {
         if self.apply_gap() > gap {
-            return Err((ticket, api::Error::RequestTooManyRequests));
+            return Err((responder, api::Error::RequestTooManyRequests));
         }
         // Bound the memory that pending writes use when the backend or a quorum's disks stall.
-        if self.store.unwritten_bytes().max(self.uncommitted_bytes()) > self.config.unwritten_bytes {
-            return Err((ticket, api::Error::RequestTooManyRequests));
+        if self.store.unflushed_bytes().max(self.uncommitted_bytes()) > self.config.max_unwritten_bytes {
+            return Err((responder, api::Error::RequestTooManyRequests));
         }
-        let claim = match who.claim(self.applied.auth()) {
+        let claim = match principal.claim(self.applied.auth()) {
             Ok(claim) => claim,
-            Err(e) => return Err((ticket, e)),
+            Err(e) => return Err((responder, e)),
         };
         let (id, data) = self.encode(claim, fill);
         if data.len() > self.config.max_request_bytes {
-            return Err((ticket, api::Error::RequestTooLarge));
+            return Err((responder, api::Error::RequestTooLarge));
         }
         // Reject the request if the local WAL is full. The peers might commit it, but this member could not apply it or respond.
-        if self.log_misses && self.leads.is_none() || !self.log_takes(data.len() as u64) {
-            return Err((ticket, api::Error::NoSpace));
+        if self.wal_dropped_entries && self.leader_term.is_none() || !self.reserve_wal_space(data.len() as u64) {
+            return Err((responder, api::Error::NoSpace));
         }
-        self.submit(id, data, wrap(ticket), self.is_between_leaders());
+        self.submit(id, data, wrap(responder), self.is_between_leaders());
         Ok(())
     }
 
@@ -245,20 +245,20 @@ impl<T> Member<T> {
 
     /// Returns the total size of the proposals that are waiting for a quorum or for a leader.
     pub(super) fn uncommitted_bytes(&self) -> usize {
-        usize::try_from(self.raft.uncommitted_bytes()).unwrap_or(usize::MAX).saturating_add(self.held.own_bytes())
+        usize::try_from(self.raft.uncommitted_bytes()).unwrap_or(usize::MAX).saturating_add(self.held.local_bytes())
     }
 
     /// Proposes a request that originates in the member and has no client.
-    pub(super) fn propose_internal(&mut self, what: Internal, fill: impl FnOnce(&mut pb::InternalRaftRequest)) {
-        self.propose_as(Waiter::Internal(what), fill);
+    pub(super) fn propose_internal(&mut self, kind: Internal, fill: impl FnOnce(&mut pb::InternalRaftRequest)) {
+        self.propose_as(Waiter::Internal(kind), fill);
     }
 
     pub(super) fn propose_as(&mut self, waiter: Waiter<T>, fill: impl FnOnce(&mut pb::InternalRaftRequest)) {
-        self.propose_claiming(Claim::default(), waiter, fill);
+        self.propose_with_identity(Claim::default(), waiter, fill);
     }
 
     /// Proposes an internal request as root or anonymously. Only lease revocations need root, because other internal proposals are not authorized at apply time.
-    pub(super) fn propose_claiming(
+    pub(super) fn propose_with_identity(
         &mut self,
         claim: Claim,
         waiter: Waiter<T>,
@@ -274,7 +274,7 @@ impl<T> Member<T> {
     }
 
     fn encode(&mut self, claim: Claim, fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> (u64, Bytes) {
-        let id = self.ids.draw();
+        let id = self.ids.next_id();
         let mut request = pb::InternalRaftRequest {
             header: Some(pb::RequestHeader { id, username: claim.user, auth_revision: claim.revision }),
             ..pb::InternalRaftRequest::default()
@@ -287,37 +287,37 @@ impl<T> Member<T> {
     fn submit(&mut self, id: u64, data: Bytes, waiter: Waiter<T>, hold: bool) {
         self.pending.insert(id, waiter, self.now_ms + request_timeout_ms(&self.config));
         if !hold {
-            return self.submit_known(id, data);
+            return self.submit_to_raft(id, data);
         }
         self.hold(id, data);
     }
 
-    pub(super) fn submit_known(&mut self, id: u64, data: Bytes) {
+    pub(super) fn submit_to_raft(&mut self, id: u64, data: Bytes) {
         if failpoint::mutant!("proposalDoubled") {
             let _again = self.raft.propose(data.clone());
         }
         if self.raft.propose(data).is_err()
             && let Some(waiter) = self.pending.take(id)
         {
-            self.abandon(waiter, api::Error::Other("raft proposal dropped".into()));
+            self.fail_proposal(waiter, api::Error::Other("raft proposal dropped".into()));
         }
     }
 
-    fn read_now(&mut self, ticket: T, who: &Who, request: Request) -> Result<(), (T, api::Error)> {
-        self.out.push(Output::Read { ticket, who: who.clone(), request });
+    fn read_now(&mut self, responder: T, principal: &Principal, request: Request) -> Result<(), (T, api::Error)> {
+        self.out.push(Output::Read { responder, principal: principal.clone(), request });
         Ok(())
     }
 
-    pub(super) fn read(&mut self, ticket: T, who: &Who, request: Request) -> Result<(), (T, api::Error)> {
+    pub(super) fn read(&mut self, responder: T, principal: &Principal, request: Request) -> Result<(), (T, api::Error)> {
         if failpoint::mutant!("readAtOnce") && matches!(request, Request::Range(_) | Request::Txn(_)) {
-            return self.read_now(ticket, who, request);
+            return self.read_now(responder, principal, request);
         }
         let deadline_ms = self.now_ms + request_timeout_ms(&self.config);
-        self.reads_waiting.push(Reading { ticket, who: who.clone(), request, deadline_ms });
+        self.reads_waiting.push(PendingRead { responder, principal: principal.clone(), request, deadline_ms });
         Ok(())
     }
 
-    fn status(&mut self, ticket: T) -> Result<(), (T, api::Error)> {
+    fn status(&mut self, responder: T) -> Result<(), (T, api::Error)> {
         let status = self.raft.basic_status();
         let applied = &self.applied;
         let mut errors = Vec::new();
@@ -346,7 +346,7 @@ impl<T> Member<T> {
                 target_version: downgrade.target_version.clone(),
             }),
         };
-        self.reply(ticket, Ok(Response::Status(response)));
+        self.reply(responder, Ok(Response::Status(response)));
         Ok(())
     }
 }

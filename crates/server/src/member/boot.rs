@@ -2,11 +2,11 @@
 //!
 //! Startup requires: newest WAL snapshot record ≤ backend consistent index ≤ last WAL entry. Otherwise it fails with an error that gives the remedy. Conf changes at or below the consistent index are not applied to raft again, because the `members` bucket already reflects them.
 
-use super::checkpoint::Checkpointing;
+use super::flush::FlushState;
 use super::events::{self, BackendSize, hex, size_text};
-use super::{Config, Member, compaction, force, install, leases, membership, peers, roll, versions};
+use super::{Config, Member, compaction, force, install, leases, membership, peers, member_set, versions};
 use crate::autocompact::AutoCompactor;
-use crate::{Fatal, IdGenerator, Layout, LogTask, LogWriter, v2};
+use crate::{Fatal, IdGenerator, Layout, WalTask, WalWriter, v2};
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata};
 use api::version::Version;
@@ -19,11 +19,11 @@ use std::path::{Path, PathBuf};
 use store::Store;
 use store::lessor::Lessor;
 use wal::snap::Snapshotter;
-use wal::{Opening, Replay, Wal, WalOptions, WalSnapshot};
+use wal::{Recovery, Replay, Wal, WalOptions, WalSnapshot};
 
 /// A member of a new cluster, as listed in `--initial-cluster`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Founder {
+pub struct InitialMember {
     pub id: u64,
     pub name: String,
     pub peer_urls: Vec<String>,
@@ -31,11 +31,11 @@ pub struct Founder {
 
 /// The IDs and initial membership with which a new WAL is created.
 #[derive(Clone, Debug, Default)]
-pub struct Beginning {
+pub struct InitialCluster {
     pub cluster_id: u64,
     pub id: u64,
     /// All initial members, including this one. Empty when joining an existing cluster, whose leader replicates the membership.
-    pub founders: Vec<Founder>,
+    pub members: Vec<InitialMember>,
 }
 
 /// Configuration for starting a member.
@@ -47,7 +47,7 @@ pub struct BootConfig {
     pub store: store::Options,
     pub member: Config,
     /// The IDs and membership for a new WAL, or the error in the bootstrap flags. An existing WAL stores its own IDs.
-    pub initial: Result<Beginning, String>,
+    pub initial: Result<InitialCluster, String>,
     /// Set for `--force-new-cluster`. Holds this member's peer URLs, which are used if the stored membership does not include it.
     pub force_new_cluster: Option<Vec<String>>,
     /// Current time of the driver's monotonic clock, in milliseconds.
@@ -69,15 +69,15 @@ impl<T> Member<T> {
     ///
     /// # Errors
     /// The flags or data files are invalid, or the disk failed. The message gives the remedy.
-    pub fn boot(boot: BootConfig) -> Result<(Member<T>, LogWriter, Vec<String>), Fatal> {
+    pub fn boot(boot: BootConfig) -> Result<(Member<T>, WalWriter, Vec<String>), Fatal> {
         let layout = Layout::new(&boot.data_dir, boot.wal_dir.as_deref());
-        let known = wal::exists(&boot.disk, &layout.wal);
-        if let Ok(false) = known {
+        let wal_exists = wal::exists(&boot.disk, &layout.wal);
+        if let Ok(false) = wal_exists {
             // Validate the bootstrap flags before creating any directory.
             initial(&boot)?;
         }
         let warnings = layout.prepare(&boot.disk)?;
-        let existing = known?;
+        let existing = wal_exists?;
         let opened = if existing { open_existing(&boot, &layout)? } else { create_new(&boot, &layout)? };
         let (member_id, cluster) = identity(&opened.replay.metadata)?;
         let (local_member_id, cluster_id) = (hex(member_id), hex(cluster));
@@ -88,20 +88,20 @@ impl<T> Member<T> {
         } else {
             tracing::info!(local_member_id, cluster_id, "starting local member");
         }
-        let (member, log) = assemble(boot, &layout, opened)?;
-        Ok((member, log, warnings))
+        let (member, wal_writer) = assemble(boot, &layout, opened)?;
+        Ok((member, wal_writer, warnings))
     }
 }
 
 /// Opens the snapshot directory and deletes leftover files, except the database snapshot at index `db_snapshot`, which is still to be installed. The data directory must be locked, or the files could be in use by another member.
-fn snapshotter(boot: &BootConfig, layout: &Layout, image: Option<u64>) -> Result<Snapshotter, Fatal> {
+fn snapshotter(boot: &BootConfig, layout: &Layout, db_snapshot: Option<u64>) -> Result<Snapshotter, Fatal> {
     let snapshotter = Snapshotter::new(boot.disk.clone(), &layout.snap);
-    snapshotter.clear_leftovers(image)?;
+    snapshotter.remove_orphans(db_snapshot)?;
     Ok(snapshotter)
 }
 
-fn initial(boot: &BootConfig) -> Result<&Beginning, Fatal> {
-    boot.initial.as_ref().map_err(|why| Fatal::new(why.clone()))
+fn initial(boot: &BootConfig) -> Result<&InitialCluster, Fatal> {
+    boot.initial.as_ref().map_err(|reason| Fatal::new(reason.clone()))
 }
 
 fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
@@ -129,13 +129,13 @@ fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
 }
 
 /// Writes one committed AddNode entry per initial member at term 1, as Go raft's `StartNode` does. Sorting by ID gives all members identical logs. A joining member starts with an empty log.
-fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &Beginning) -> Result<(), Fatal> {
-    if initial.founders.is_empty() {
+fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &InitialCluster) -> Result<(), Fatal> {
+    if initial.members.is_empty() {
         return Ok(());
     }
-    let mut founders: Vec<&Founder> = initial.founders.iter().collect();
-    founders.sort_by_key(|founder| founder.id);
-    replay.entries = (1..).zip(founders).map(|(index, founder)| bootstrap_entry(index, founder)).collect();
+    let mut initial_members: Vec<&InitialMember> = initial.members.iter().collect();
+    initial_members.sort_by_key(|initial_member| initial_member.id);
+    replay.entries = (1..).zip(initial_members).map(|(index, initial_member)| bootstrap_entry(index, initial_member)).collect();
     replay.hard_state = HardState { term: 1, vote: 0, commit: replay.entries.len() as u64 };
     wal.append(&replay.hard_state, &replay.entries)?;
     wal.sync()?;
@@ -145,10 +145,10 @@ fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &Beginning) -> Result<
 /// Repeats the bootstrap if a crash during the first start left a WAL without a hard state.
 ///
 /// This is safe because nothing was acknowledged, and necessary because no leader can be elected without members. The flags must match the IDs in the WAL. A joining member waits for the leader instead.
-fn begin_again(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Result<(), Fatal> {
+fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Result<(), Fatal> {
     let (node_id, cluster_id) = identity(&replay.metadata)?;
     let initial = initial(boot)?;
-    if initial.founders.is_empty() {
+    if initial.members.is_empty() {
         return Ok(());
     }
     if (node_id, cluster_id) != (initial.id, initial.cluster_id) {
@@ -167,9 +167,9 @@ fn identity(metadata: &Bytes) -> Result<(u64, u64), Fatal> {
     Ok((metadata.node_id(), metadata.cluster_id()))
 }
 
-fn bootstrap_entry(index: u64, founder: &Founder) -> Entry {
-    let context = store::member_json(founder.id, &founder.peer_urls, &founder.name);
-    let change = ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: founder.id, context: context.into() };
+fn bootstrap_entry(index: u64, initial_member: &InitialMember) -> Entry {
+    let context = store::member_json(initial_member.id, &initial_member.peer_urls, &initial_member.name);
+    let change = ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: initial_member.id, context: context.into() };
     Entry { term: 1, index, kind: EntryKind::ConfChange, data: change.encode().into() }
 }
 
@@ -191,12 +191,12 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     }
     // Lock and read the backend and the WAL before modifying either, so that a failed start leaves the files intact for recovery.
     let mut store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
-    let (opening, mut replay) = Opening::open(boot.disk.clone(), &layout.wal, &snapshot)?;
+    let (opening, mut replay) = Recovery::open(boot.disk.clone(), &layout.wal, &snapshot)?;
     if v2::is_possible(store.cluster_version()) {
         let found = v2::find(&boot.disk, layout, (snapshot.term, snapshot.index), &replay.entries);
-        v2::check(found, layout, boot.member.choices.drop_v2_data)?;
+        v2::check(found, layout, boot.member.tuning.drop_v2_data)?;
     }
-    let lacks_image = lacks_image(boot, layout, &snapshot, &store)?;
+    let install_pending = is_install_pending(boot, layout, &snapshot, &store)?;
     let last = replay.entries.last().map_or(snapshot.index, |entry| entry.index);
     if boot.force_new_cluster.is_some() && store.consistent_index() > last {
         // `check_indexes` refuses this with the remedy; Go etcd logs this line first.
@@ -206,40 +206,40 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
             "adjusted commit index is ahead of the last WAL entry"
         );
     }
-    if !lacks_image {
+    if !install_pending {
         check_indexes(layout, &snapshot, &store, &replay)?;
-        roll::settle_members(&mut store, &snapshot, &replay)?;
+        member_set::reconcile_members(&mut store, &snapshot, &replay)?;
         // This check is only for sole voters, and a member with a database snapshot from a leader is not one.
         check_torn(boot, &store, &opening, &replay)?;
     }
-    let snapshotter = snapshotter(boot, layout, lacks_image.then_some(snapshot.index))?;
-    let mut wal = opening.settle(boot.wal)?;
-    if lacks_image {
-        store = adopt_image(boot, layout, &snapshot, &replay, store)?;
-        roll::settle_members(&mut store, &snapshot, &replay)?;
+    let snapshotter = snapshotter(boot, layout, install_pending.then_some(snapshot.index))?;
+    let mut wal = opening.finish(boot.wal)?;
+    if install_pending {
+        store = recover_snapshot_backend(boot, layout, &snapshot, &replay, store)?;
+        member_set::reconcile_members(&mut store, &snapshot, &replay)?;
     }
     if replay.hard_state.is_empty() && snapshot.index == 0 && store.consistent_index() == 0 {
-        begin_again(boot, &mut wal, &mut replay)?;
+        retry_bootstrap(boot, &mut wal, &mut replay)?;
     }
     if let Some(peer_urls) = &boot.force_new_cluster {
-        let (own, cluster) = identity(&replay.metadata)?;
-        let (conf, index, removed) = (store.conf_state(), store.consistent_index(), store.is_removed(own));
-        force::new_cluster(&mut wal, &mut replay, &force::Known { own, cluster, peer_urls, conf, index, removed })?;
+        let (member_id, cluster_id) = identity(&replay.metadata)?;
+        let (conf, index, removed) = (store.conf_state(), store.consistent_index(), store.is_removed(member_id));
+        force::new_cluster(&mut wal, &mut replay, &force::LocalState { member_id, cluster_id, peer_urls, conf, index, removed })?;
     }
     Ok(Opened { wal, replay, store, snapshot, snapshotter })
 }
 
 /// Returns whether a crash interrupted the installation of a database snapshot from the leader.
-fn lacks_image(boot: &BootConfig, layout: &Layout, snapshot: &WalSnapshot, store: &Store) -> Result<bool, Fatal> {
-    let image = layout.snap.join(install::image_name(snapshot.index));
-    let there = boot.disk.exists(&image).map_err(|e| Fatal::new(format!("{}: {e}", image.display())))?;
-    Ok(there && store.consistent_index() < snapshot.index)
+fn is_install_pending(boot: &BootConfig, layout: &Layout, snapshot: &WalSnapshot, store: &Store) -> Result<bool, Fatal> {
+    let db_snapshot = layout.snap.join(install::db_snapshot_name(snapshot.index));
+    let exists = boot.disk.exists(&db_snapshot).map_err(|e| Fatal::new(format!("{}: {e}", db_snapshot.display())))?;
+    Ok(exists && store.consistent_index() < snapshot.index)
 }
 
 /// Replaces the backend with the leader's database snapshot and opens it.
 ///
 /// Sync the WAL first. A snapshot record that is readable but unsynced could vanish in the next crash, leaving the backend ahead of the WAL.
-fn adopt_image(
+fn recover_snapshot_backend(
     boot: &BootConfig,
     layout: &Layout,
     snapshot: &WalSnapshot,
@@ -252,7 +252,7 @@ fn adopt_image(
         "Recovering from snapshot backend"
     );
     drop(store);
-    install::adopt_image(&files(boot, layout), snapshot.index)?;
+    install::replace_backend(&files(boot, layout), snapshot.index)?;
     let store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
     check_indexes(layout, snapshot, &store, replay)?;
     Ok(store)
@@ -293,42 +293,42 @@ const SYNCED_BEFORE_COMMITTED: Version = Version { major: 3, minor: 6, patch: 0 
 /// Fails if an unreadable WAL record is provably corruption and not a torn (never synced) write.
 ///
 /// If a sole voter's later record commits the unreadable entries, they were synced and acknowledged, and truncating the WAL would lose them. For other members, including learners, the commit index proves nothing because it can be in the same unsynced batch as its entries. That also holds for etcd 3.5, whose raft counts the leader's entries before they are synced.
-fn check_torn(boot: &BootConfig, store: &Store, opening: &Opening, replay: &Replay) -> Result<(), Fatal> {
+fn check_torn(boot: &BootConfig, store: &Store, opening: &Recovery, replay: &Replay) -> Result<(), Fatal> {
     if store.cluster_version().and_then(Version::parse).is_some_and(|version| version < SYNCED_BEFORE_COMMITTED) {
         return Ok(());
     }
     let last = replay.entries.last().map_or(0, |e| e.index);
-    let (own, _) = identity(&replay.metadata)?;
+    let (local_id, _) = identity(&replay.metadata)?;
     // Include conf changes from the WAL, because the backend may lack recent ones, or have no members at all right after the first start.
     let changes = replay.entries.iter().filter(|e| e.kind != EntryKind::Normal && e.index > store.consistent_index());
     let changed = changes.map(|e| ConfChange::decode(e.data.clone()).map_or(0, |change| change.node_id));
-    let mut named = store.conf_state().voters.iter().copied().chain(changed).peekable();
-    let alone = match named.peek() {
-        Some(_) => named.all(|id| id == own),
-        None => boot.initial.as_ref().is_ok_and(|initial| initial.founders.iter().map(|f| f.id).eq([own])),
+    let mut member_ids = store.conf_state().voters.iter().copied().chain(changed).peekable();
+    let is_sole_voter = match member_ids.peek() {
+        Some(_) => member_ids.all(|id| id == local_id),
+        None => boot.initial.as_ref().is_ok_and(|initial| initial.members.iter().map(|f| f.id).eq([local_id])),
     };
-    match opening.behind_torn()? {
-        Some(behind) if alone && behind.commit > last => Err(Fatal::new(format!(
+    match opening.torn_record()? {
+        Some(tail) if is_sole_voter && tail.commit > last => Err(Fatal::new(format!(
             "wal: {} is damaged at offset {}: a record is unreadable. This is not a torn write, because later records commit entries up to {} but the readable entries end at {last}. Restore a backup of the data directory, or restore a snapshot",
-            behind.path.display(),
-            behind.offset,
-            behind.commit
+            tail.path.display(),
+            tail.offset,
+            tail.commit
         ))),
         _ => Ok(()),
     }
 }
 
 /// Defragments the backend at startup if that frees at least `threshold` bytes (etcd `maybeDefragBackend`). Logs a warning and continues if the disk is too full.
-fn defragment(store: &mut Store, path: &Path, least: u64) -> Result<(), Fatal> {
+fn defragment(store: &mut Store, path: &Path, threshold: u64) -> Result<(), Fatal> {
     let (size, in_use) = (store.size(), store.size_in_use());
-    if size.abs_diff(in_use) < least {
+    if size.abs_diff(in_use) < threshold {
         tracing::info!(
             current_db_size_bytes = size,
             current_db_size = size_text(size),
             current_db_size_in_use_bytes = in_use,
             current_db_size_in_use = size_text(in_use),
-            bootstrap_defrag_threshold_bytes = least,
-            bootstrap_defrag_threshold = go::bytes_text(least),
+            bootstrap_defrag_threshold_bytes = threshold,
+            bootstrap_defrag_threshold = go::format_bytes(threshold),
             "Skipping defragmentation"
         );
         return Ok(());
@@ -344,16 +344,16 @@ fn defragment(store: &mut Store, path: &Path, least: u64) -> Result<(), Fatal> {
         }
         Err(e) => return Err(e.into()),
     }
-    store.defragmented(work)?;
+    store.finish_defragment(work)?;
     events::defragmented(path, before, BackendSize::of(store), None);
     Ok(())
 }
 
-fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Member<T>, LogWriter), Fatal> {
+fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Member<T>, WalWriter), Fatal> {
     let Opened { wal, replay, mut store, snapshot, snapshotter } = opened;
     let (member_id, cluster_id) = identity(&replay.metadata)?;
-    if let Some(least) = boot.member.choices.defragment_from {
-        defragment(&mut store, &layout.db, least)?;
+    if let Some(threshold) = boot.member.tuning.defrag_threshold_bytes {
+        defragment(&mut store, &layout.db, threshold)?;
     }
     store.set_identity(cluster_id, member_id);
     let (applied, _) = store.publish();
@@ -386,7 +386,7 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
         committed: if failpoint::mutant!("commitNotRaised") {
             0
         } else {
-            applied.index().max(settled_changes(&replay))
+            applied.index().max(implied_commit_index(&replay))
         },
         max_size_per_msg: 1 << 20,
         seed: config.seed,
@@ -399,7 +399,7 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
     for (id, lease) in applied.leases() {
         lessor.restore(id, lease.ttl(), lease.remaining_ttl());
     }
-    let mut log = LogWriter::new(wal, replay.hard_state, config.max_wals, snapshotter.clone());
+    let mut wal_writer = WalWriter::new(wal, replay.hard_state, config.max_wals, snapshotter.clone());
     let mut member = Member {
         member_id,
         cluster_id,
@@ -408,43 +408,43 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
         wall_offset_ms: boot.wall_ms.saturating_sub(boot.now_ms),
         messages: Vec::new(),
         leadership: peers::Leadership::default(),
-        stall: peers::Stall::default(),
-        log_tasks: vec![LogTask::LookForRoom],
-        logged: VecDeque::new(),
-        logged_bytes: 0,
+        stall: peers::DiskMonitor::default(),
+        wal_tasks: vec![WalTask::CheckSpace],
+        deferred_syncs: VecDeque::new(),
+        deferred_bytes: 0,
         files,
-        snapshots: install::Snapshots::default(),
-        log_room: true,
-        log_next: true,
-        log_left: u64::MAX,
-        log_short: 0,
-        log_misses: false,
-        log_owed: 0,
+        snapshots: install::OutgoingSnapshots::default(),
+        wal_has_space: true,
+        wal_has_next_segment: true,
+        wal_free_bytes: u64::MAX,
+        wal_free_at_reject: 0,
+        wal_dropped_entries: false,
+        wal_inflight_bytes: 0,
         committed: VecDeque::new(),
-        done: 0,
-        finished: None,
-        log_coming: 0,
-        store_room: true,
-        looked: Default::default(),
+        apply_offset: 0,
+        finished_job: None,
+        wal_reserved_bytes: 0,
+        backend_has_space: true,
+        lease_access: Default::default(),
         ids: IdGenerator::new(member_id, boot.wall_ms),
         now_ms: boot.now_ms,
         next_tick_ms: boot.now_ms + config.tick_ms,
         pending: Default::default(),
-        held: super::held::Held::default(),
+        held: super::held::HeldProposals::default(),
         reads_waiting: Vec::new(),
-        reads_asked: VecDeque::new(),
+        reads_inflight: VecDeque::new(),
         reads_confirmed: VecDeque::new(),
         lessor,
-        leases: leases::Keeper::default(),
+        leases: leases::LeaseExpiry::default(),
         compactor: config.auto_compaction.map(|policy| AutoCompactor::new(policy, boot.now_ms)),
-        compaction: compaction::Compacting::new(&config),
-        checkpointing: Checkpointing::new(snapshotter, snapshot.index, boot.now_ms),
+        compaction: compaction::CompactionState::new(&config),
+        flush: FlushState::new(snapshotter, snapshot.index, boot.now_ms),
         versions: versions::Versions::default(),
-        leads: None,
+        leader_term: None,
         stopping: false,
-        log_lost: None,
+        lost_commit: None,
         next_invalid_entry_warning_ms: 0,
-        tally: Default::default(),
+        counters: Default::default(),
         events: Default::default(),
         out: Vec::new(),
         config,
@@ -452,37 +452,37 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
         applied,
     };
     if let Some(cluster) = member.applied.cluster_version().and_then(Version::parse) {
-        member.leave_v2_behind(cluster);
+        member.snapshot_v2_entries(cluster);
     }
-    member.come_up(&mut log)?;
-    Ok((member, log))
+    member.recover(&mut wal_writer)?;
+    Ok((member, wal_writer))
 }
 
 /// Returns the index of the second-to-last conf change in the WAL, or 0.
 ///
 /// A leader proposes a conf change only after applying the previous one, so all but the last are committed. A member that campaigned without applying them could win with a quorum that is two changes out of date.
-fn settled_changes(replay: &Replay) -> u64 {
+fn implied_commit_index(replay: &Replay) -> u64 {
     let mut changes = replay.entries.iter().rev().filter(|entry| entry.kind != EntryKind::Normal);
     changes.nth(1).map_or(0, |entry| entry.index)
 }
 
 impl<T> Member<T> {
     /// Replays committed entries. A sole voter then campaigns without waiting for an election timeout.
-    fn come_up(&mut self, log: &mut LogWriter) -> Result<(), Fatal> {
-        self.replay(log)?;
+    fn recover(&mut self, wal_writer: &mut WalWriter) -> Result<(), Fatal> {
+        self.replay(wal_writer)?;
         let conf = self.applied.conf_state();
         if conf.voters == [self.member_id] {
             self.raft.campaign();
-            self.replay(log)?;
+            self.replay(wal_writer)?;
         }
         Ok(())
     }
 
     /// Applies all committed entries. It does not need to yield, because no clients are served yet.
-    fn replay(&mut self, log: &mut LogWriter) -> Result<(), Fatal> {
-        self.turn_with(log)?;
+    fn replay(&mut self, wal_writer: &mut WalWriter) -> Result<(), Fatal> {
+        self.step_with(wal_writer)?;
         while self.raft.has_ready() || !self.committed.is_empty() {
-            self.turn_with(log)?;
+            self.step_with(wal_writer)?;
         }
         Ok(())
     }

@@ -43,7 +43,7 @@ pub(super) fn hex(id: u64) -> String {
 
 /// Formats a byte count in human-readable form, such as `2.1 GB`.
 pub(super) fn size_text(bytes: i64) -> String {
-    go::bytes_text(u64::try_from(bytes).unwrap_or(0))
+    go::format_bytes(u64::try_from(bytes).unwrap_or(0))
 }
 
 /// Formats milliseconds as a Go duration, such as `1.5s`.
@@ -135,7 +135,7 @@ impl<T> Member<T> {
                 "failed to publish local member to cluster through raft"
             );
         }
-        let disk_full = !self.has_room();
+        let disk_full = !self.has_space();
         if std::mem::replace(&mut self.events.disk_full, disk_full) != disk_full {
             let (wal_dir, path) = (self.files.layout.wal.display(), self.files.layout.db.display());
             match disk_full {
@@ -172,7 +172,7 @@ impl<T> Member<T> {
 
     /// Logs that a request exceeded the quota, unless NOSPACE is already active: clients keep retrying under the alarm.
     pub(super) fn log_quota_exceeded(&self) {
-        if !self.store.alarmed(api::pb::etcdserverpb::AlarmType::Nospace) {
+        if !self.store.has_alarm(api::pb::etcdserverpb::AlarmType::Nospace) {
             warn!(
                 quota_size_bytes = self.config.quota_bytes,
                 quota_size = size_text(self.config.quota_bytes),
@@ -200,9 +200,9 @@ impl<T> Member<T> {
         info!(
             local_member_id = hex(self.member_id),
             local_member_applied_index = self.applied.index(),
-            local_member_snapshot_index = self.checkpointing.snapshot_index,
+            local_member_snapshot_index = self.flush.snapshot_index,
             local_member_snapshot_count = self.config.snapshot_count,
-            snapshot_forced = self.checkpointing.force_snapshot,
+            snapshot_forced = self.flush.force_snapshot,
             "triggering snapshot"
         );
     }
@@ -210,7 +210,7 @@ impl<T> Member<T> {
     /// Logs a step in installing the leader's database snapshot. Call before the snapshot replaces the applied state.
     pub(super) fn log_incoming_snapshot(&self, snapshot: &SnapshotMetadata, message: &str) {
         info!(
-            current_snapshot_index = self.checkpointing.snapshot_index,
+            current_snapshot_index = self.flush.snapshot_index,
             current_applied_index = self.applied.index(),
             incoming_leader_snapshot_index = snapshot.index,
             incoming_leader_snapshot_term = snapshot.term,
@@ -299,7 +299,7 @@ impl<T> Member<T> {
             (MemberRemove(r), Unhealthy) => warn!(
                 local_member_id,
                 requested_member_remove = hex(r.id),
-                active_peers = self.healthy(&self.voters()),
+                active_peers = self.count_healthy(&self.voters()),
                 %error,
                 "rejecting member remove request; local member has not been connected to all peers, reconfigure breaks \
                  active quorum"
@@ -312,7 +312,7 @@ impl<T> Member<T> {
                 "rejecting member promote request; not enough healthy members"
             ),
             (MemberPromote(r), LearnerNotReady) => {
-                let matched = |id| self.raft.progress().find(|(of, _)| *of == id).map_or(0, |(_, p)| p.match_index);
+                let matched = |id| self.raft.progress().find(|(peer, _)| *peer == id).map_or(0, |(_, p)| p.match_index);
                 error!(
                     learner_ready_percent = matched(r.id) as f64 / matched(self.member_id).max(1) as f64,
                     ready_percent_threshold = super::membership::READY_PERCENT as f64 / 100.0,

@@ -7,15 +7,15 @@
 //!
 //! Go etcd discards the tail: the entries beyond the WAL's commit index. But the commit index is only synced with later writes, so after a power failure the last acknowledged writes are in every member's tail. The tail is therefore kept. This is safe because the client of an uncommitted write got either no response or an indeterminate one. The tail is truncated only at an entry that removes this member.
 
-use super::roll::Roll;
+use super::member_set::MemberSet;
 use crate::Fatal;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState};
 use wal::{Replay, Wal};
 
 /// The member's identity and backend state, on top of which the WAL is replayed.
-pub(super) struct Known<'a> {
-    pub own: u64,
-    pub cluster: u64,
+pub(super) struct LocalState<'a> {
+    pub member_id: u64,
+    pub cluster_id: u64,
     /// This member's peer URLs, used if the stored membership does not include it.
     pub peer_urls: &'a [String],
     /// The raft configuration at `index`.
@@ -29,8 +29,8 @@ pub(super) struct Known<'a> {
 ///
 /// # Errors
 /// This member was removed, a conf change cannot be decoded, or the disk failed.
-pub(super) fn new_cluster(wal: &mut Wal, replay: &mut Replay, known: &Known<'_>) -> Result<(), Fatal> {
-    let (state, added) = plan(replay, known)?;
+pub(super) fn new_cluster(wal: &mut Wal, replay: &mut Replay, local: &LocalState<'_>) -> Result<(), Fatal> {
+    let (state, added) = plan(replay, local)?;
     if added.is_empty() && state == replay.hard_state {
         return Ok(());
     }
@@ -38,8 +38,8 @@ pub(super) fn new_cluster(wal: &mut Wal, replay: &mut Replay, known: &Known<'_>)
     let kept =
         replay.entries.iter().take_while(|entry| entry.index <= state.commit && entry.index < first_added).count();
     tracing::info!(
-        "local-member-id" = format!("{:x}", known.own),
-        cluster_id = format!("{:x}", known.cluster),
+        "local-member-id" = format!("{:x}", local.member_id),
+        cluster_id = format!("{:x}", local.cluster_id),
         "wal-commit-index" = replay.hard_state.commit,
         "commit-index" = state.commit,
         "number-of-discarded-entries" = replay.entries.len() - kept,
@@ -54,27 +54,27 @@ pub(super) fn new_cluster(wal: &mut Wal, replay: &mut Replay, known: &Known<'_>)
 }
 
 /// Returns the new hard state and the conf change entries to append after the committed entries.
-fn plan(replay: &Replay, known: &Known<'_>) -> Result<(HardState, Vec<Entry>), Fatal> {
-    let mut roll = Roll::new(known.conf);
-    let mut commit = replay.hard_state.commit.max(known.index);
-    let unseen = replay.entries.iter().filter(|entry| entry.index > known.index);
-    for entry in unseen {
-        let known_to_be = entry.index <= commit;
-        let before = roll.clone();
-        roll.take(entry)?;
-        if !known_to_be && roll.removed.contains(&known.own) {
-            roll = before;
+fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry>), Fatal> {
+    let mut member_set = MemberSet::new(local.conf);
+    let mut commit = replay.hard_state.commit.max(local.index);
+    let unapplied = replay.entries.iter().filter(|entry| entry.index > local.index);
+    for entry in unapplied {
+        let is_committed = entry.index <= commit;
+        let before = member_set.clone();
+        member_set.apply(entry)?;
+        if !is_committed && member_set.removed.contains(&local.member_id) {
+            member_set = before;
             break;
         }
         commit = commit.max(entry.index);
     }
-    if known.removed || roll.removed.contains(&known.own) {
+    if local.removed || member_set.removed.contains(&local.member_id) {
         return Err(Fatal::new(format!(
             "--force-new-cluster: member {:x} was removed from its cluster; use a member that was not removed, or restore a snapshot (etcdutl snapshot restore)",
-            known.own
+            local.member_id
         )));
     }
-    let changes = becoming_voter(&roll, known).into_iter().chain(removals(&roll, known.own));
+    let changes = voter_change(&member_set, local).into_iter().chain(removals(&member_set, local.member_id));
     let term = replay.hard_state.term;
     let entry = |(n, change): (u64, ConfChange)| Entry {
         term,
@@ -91,17 +91,17 @@ fn change(kind: ConfChangeKind, node_id: u64, context: String) -> ConfChange {
     ConfChange { id: 0, kind, node_id, context: context.into() }
 }
 
-fn becoming_voter(roll: &Roll, known: &Known<'_>) -> Option<ConfChange> {
-    let context = match roll.members.get(&known.own) {
+fn voter_change(member_set: &MemberSet, local: &LocalState<'_>) -> Option<ConfChange> {
+    let context = match member_set.members.get(&local.member_id) {
         Some(false) => return None,
-        Some(true) => store::promotion_json(known.own),
-        None => store::member_json(known.own, known.peer_urls, ""),
+        Some(true) => store::promotion_json(local.member_id),
+        None => store::member_json(local.member_id, local.peer_urls, ""),
     };
-    Some(change(ConfChangeKind::AddNode, known.own, context))
+    Some(change(ConfChangeKind::AddNode, local.member_id, context))
 }
 
-fn removals(roll: &Roll, own: u64) -> impl Iterator<Item = ConfChange> {
-    let others = roll.members.keys().copied().filter(move |id| *id != own);
+fn removals(member_set: &MemberSet, member_id: u64) -> impl Iterator<Item = ConfChange> {
+    let others = member_set.members.keys().copied().filter(move |id| *id != member_id);
     others.map(|id| change(ConfChangeKind::RemoveNode, id, String::new()))
 }
 
@@ -127,18 +127,18 @@ mod tests {
 
     /// Returns the planned commit index, and each planned conf change formatted as `index kind id`.
     fn planned(replay: &Replay, conf: &ConfState, index: u64) -> (u64, Vec<String>) {
-        let known = Known { own: 1, cluster: 1, peer_urls: &[], conf, index, removed: false };
-        let (state, added) = plan(replay, &known).unwrap();
+        let local = LocalState { member_id: 1, cluster_id: 1, peer_urls: &[], conf, index, removed: false };
+        let (state, added) = plan(replay, &local).unwrap();
         assert_eq!((state.term, state.vote), (3, 2));
-        let shown = |entry: &Entry| {
+        let describe = |entry: &Entry| {
             let change = ConfChange::decode(entry.data.clone()).unwrap();
             format!("{} {:?} {}", entry.index, change.kind, change.node_id)
         };
-        (state.commit, added.iter().map(shown).collect())
+        (state.commit, added.iter().map(describe).collect())
     }
 
     #[test]
-    fn a_follower_removes_all_others_behind_what_it_has() {
+    fn follower_appends_removal_of_all_peers() {
         let log = replay(2, &[None; 4]);
         assert_eq!(
             planned(&log, &conf(&[1, 2, 3], &[4]), 0),
@@ -149,13 +149,13 @@ mod tests {
     }
 
     #[test]
-    fn its_own_removal_counts_only_if_it_is_known_to_be_committed() {
+    fn uncommitted_self_removal_is_discarded() {
         let log = replay(1, &[None, None, Some((ConfChangeKind::RemoveNode, 1)), None]);
         assert_eq!(planned(&log, &conf(&[1, 2], &[]), 0), (3, vec!["3 RemoveNode 2".into()]));
     }
 
     #[test]
-    fn a_learner_becomes_a_voter_first() {
+    fn learner_is_promoted_first() {
         let changes = vec!["1 AddNode 1".into(), "2 RemoveNode 2".into()];
         assert_eq!(planned(&replay(0, &[]), &conf(&[2], &[1]), 0), (2, changes));
         // A promotion that is committed but not yet applied is not repeated.
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_came_and_went_in_the_log_are_counted() {
+    fn unapplied_conf_changes_are_included() {
         let log = replay(
             3,
             &[
@@ -182,19 +182,19 @@ mod tests {
     }
 
     #[test]
-    fn an_only_voter_keeps_all_that_it_has_written() {
+    fn sole_voter_keeps_uncommitted_entries() {
         assert_eq!(planned(&replay(1, &[None; 4]), &conf(&[1], &[]), 0), (4, vec![]));
         let log = replay(1, &[None, None, Some((ConfChangeKind::AddNode, 2)), None]);
         assert_eq!(planned(&log, &conf(&[1], &[]), 0), (5, vec!["5 RemoveNode 2".into()]));
     }
 
     #[test]
-    fn a_member_that_was_removed_stays_so() {
+    fn removed_member_cannot_force_new_cluster() {
         let log = replay(1, &[Some((ConfChangeKind::RemoveNode, 1))]);
         let conf = conf(&[1, 2], &[]);
-        let known = Known { own: 1, cluster: 1, peer_urls: &[], conf: &conf, index: 0, removed: false };
-        assert!(plan(&log, &known).unwrap_err().to_string().contains("was removed"));
+        let local = LocalState { member_id: 1, cluster_id: 1, peer_urls: &[], conf: &conf, index: 0, removed: false };
+        assert!(plan(&log, &local).unwrap_err().to_string().contains("was removed"));
         let log = replay(0, &[]);
-        assert!(plan(&log, &Known { removed: true, ..known }).is_err());
+        assert!(plan(&log, &LocalState { removed: true, ..local }).is_err());
     }
 }

@@ -18,7 +18,7 @@ const PEERS_MESSAGES_MAX: usize = 4096;
 #[derive(Debug)]
 enum Proposal {
     /// A local proposal: its request ID and encoded entry.
-    Own(u64, Bytes),
+    Local(u64, Bytes),
     /// A membership change requested through this member.
     Change(Box<ConfChange>),
     Peer(Box<Message>),
@@ -26,17 +26,17 @@ enum Proposal {
 
 /// Proposals that wait for a leader, in arrival order.
 #[derive(Debug, Default)]
-pub struct Held {
+pub struct HeldProposals {
     proposals: VecDeque<Proposal>,
-    own_bytes: usize,
+    local_bytes: usize,
     peers_bytes: usize,
     peers_messages: usize,
 }
 
-impl Held {
+impl HeldProposals {
     /// Returns the total size of the held local proposals, in bytes.
-    pub fn own_bytes(&self) -> usize {
-        self.own_bytes
+    pub fn local_bytes(&self) -> usize {
+        self.local_bytes
     }
 
     fn push_peer(&mut self, message: Message) {
@@ -62,8 +62,8 @@ impl<T> Member<T> {
 
     /// Holds a local proposal until there is a leader. Its deadline is not extended.
     pub(super) fn hold(&mut self, id: u64, data: Bytes) {
-        self.held.own_bytes += data.len();
-        self.held.proposals.push_back(Proposal::Own(id, data));
+        self.held.local_bytes += data.len();
+        self.held.proposals.push_back(Proposal::Local(id, data));
     }
 
     /// Holds a membership change until there is a leader. Returns `false` if another one is already held.
@@ -76,7 +76,7 @@ impl<T> Member<T> {
     }
 
     /// Holds a peer's message if it is a proposal that raft would drop during a leader change. Otherwise returns the message.
-    pub(super) fn hold_peers(&mut self, message: Message) -> Option<Message> {
+    pub(super) fn hold_peer_proposal(&mut self, message: Message) -> Option<Message> {
         if message.kind != MessageType::MsgProp || !self.is_between_leaders() || self.is_leaderless() {
             return Some(message);
         }
@@ -91,11 +91,11 @@ impl<T> Member<T> {
         }
         for proposal in std::mem::take(&mut self.held).proposals {
             match proposal {
-                Proposal::Own(id, data) if self.pending.contains(id) => self.submit_known(id, data),
+                Proposal::Local(id, data) if self.pending.contains(id) => self.submit_to_raft(id, data),
                 // The request has already timed out.
-                Proposal::Own(..) => {}
+                Proposal::Local(..) => {}
                 Proposal::Change(change) => self.submit_change(*change),
-                Proposal::Peer(message) if !self.takes_entries(&message) => {}
+                Proposal::Peer(message) if !self.admit_entries(&message) => {}
                 Proposal::Peer(message) => {
                     // Treat the proposal as newly received, so a follower forwards it to the leader.
                     let _refused = self.raft.step(*message);
@@ -112,20 +112,20 @@ impl<T> Member<T> {
         let proposals = std::mem::take(&mut self.held.proposals);
         for proposal in &proposals {
             match proposal {
-                Proposal::Own(id, _) if self.pending.ticket(*id).is_some_and(&is_canceled) => {
+                Proposal::Local(id, _) if self.pending.responder(*id).is_some_and(&is_canceled) => {
                     let waiter = self.pending.take(*id).expect("a proposal with a responder is pending");
-                    self.abandon(waiter, api::Error::Timeout);
+                    self.fail_proposal(waiter, api::Error::Timeout);
                 }
-                Proposal::Change(change) if self.membership.ticket(change.id).is_some_and(&is_canceled) => {
-                    self.refuse_change(change.id, api::Error::Timeout);
+                Proposal::Change(change) if self.membership.responder(change.id).is_some_and(&is_canceled) => {
+                    self.reject_change(change.id, api::Error::Timeout);
                 }
                 _ => {}
             }
         }
         self.held.proposals = proposals;
-        let canceled: Vec<_> = self.reads_waiting.extract_if(.., |read| is_canceled(&read.ticket)).collect();
+        let canceled: Vec<_> = self.reads_waiting.extract_if(.., |read| is_canceled(&read.responder)).collect();
         for read in canceled {
-            self.reply(read.ticket, Err(api::Error::Timeout));
+            self.reply(read.responder, Err(api::Error::Timeout));
         }
     }
 
@@ -135,16 +135,16 @@ impl<T> Member<T> {
         let overdue: BTreeSet<u64> = self.pending.overdue(self.now_ms).collect();
         for proposal in std::mem::take(&mut self.held).proposals {
             match proposal {
-                Proposal::Own(id, _) if overdue.contains(&id) => {
+                Proposal::Local(id, _) if overdue.contains(&id) => {
                     if let Some(waiter) = self.pending.take(id) {
-                        self.abandon(waiter, api::Error::NOT_PROPOSED);
+                        self.fail_proposal(waiter, api::Error::NOT_PROPOSED);
                     }
                 }
                 Proposal::Change(change) if self.membership.is_overdue(change.id, self.now_ms) => {
-                    self.refuse_change(change.id, api::Error::NOT_PROPOSED);
+                    self.reject_change(change.id, api::Error::NOT_PROPOSED);
                 }
-                Proposal::Own(id, data) if self.pending.contains(id) => self.hold(id, data),
-                Proposal::Change(ref change) if self.membership.ticket(change.id).is_some() => {
+                Proposal::Local(id, data) if self.pending.contains(id) => self.hold(id, data),
+                Proposal::Change(ref change) if self.membership.responder(change.id).is_some() => {
                     self.held.proposals.push_back(proposal);
                 }
                 Proposal::Peer(message) if !self.is_leaderless() => self.held.push_peer(*message),

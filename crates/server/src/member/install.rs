@@ -6,7 +6,7 @@
 //!
 //! Votes and append acknowledgments can therefore go to peers during the installation, so a cluster that needs this member for quorum stays available. Only acknowledgments to the local raft node, and therefore apply, wait for the new backend. Reads use the old one until then.
 
-use super::checkpoint::CheckpointJob;
+use super::flush::FlushJob;
 use super::{Member, Output};
 use crate::{Fatal, Layout, TokenChange};
 use api::raft::{Message, Snapshot, SnapshotMetadata};
@@ -23,9 +23,9 @@ pub const RELEASE_DELAY_MS: u64 = 30_000;
 /// Number of applied entries between compactions of the in-memory raft log (etcd `memorySnapshotCount`).
 pub const RELEASE_ENTRIES: u64 = 100;
 /// Memory limit for applied entries in the raft log, in bytes. Go etcd has no such limit, so 5000 entries of 1 MiB use 5 GiB.
-const LOG_BYTES: usize = 256 << 20;
+const MAX_LOG_BYTES: usize = 256 << 20;
 /// Memory limit for the raft log, in bytes, while it is retained for a follower that is receiving a database snapshot. Beyond it the follower needs another snapshot, which is better than the leader running out of memory.
-const HELD_LOG_BYTES: usize = 1 << 30;
+const MAX_RETAINED_LOG_BYTES: usize = 1 << 30;
 
 /// The disk, paths and options needed to open the member's files.
 #[derive(Clone, Debug)]
@@ -37,70 +37,70 @@ pub struct Files {
 
 impl Files {
     /// Returns the path at which the transport saves the database snapshot with this index.
-    fn image(&self, index: u64) -> PathBuf {
-        self.layout.snap.join(image_name(index))
+    fn db_snapshot_path(&self, index: u64) -> PathBuf {
+        self.layout.snap.join(db_snapshot_name(index))
     }
 }
 
 /// Tracks the database snapshots that are being sent to peers.
 #[derive(Debug, Default)]
-pub struct Snapshots {
+pub struct OutgoingSnapshots {
     /// Raft's `MsgSnap` for each peer that needs a database snapshot. Its raft snapshot is replaced when the flush starts.
-    wanted: BTreeMap<u64, Message>,
+    requested: BTreeMap<u64, Message>,
     /// Snapshot messages to send when the running flush finishes.
-    frozen: Vec<Message>,
+    flushing: Vec<Message>,
     /// Sent snapshots by peer ID, tracked until the peer has caught up.
-    sent: BTreeMap<u64, Sent>,
+    sent: BTreeMap<u64, SentSnapshot>,
 }
 
 /// A database snapshot sent to a peer that has not caught up yet.
 #[derive(Debug)]
-struct Sent {
+struct SentSnapshot {
     index: u64,
     /// Time until which the raft log is retained for the peer; `None` during the transfer.
     until_ms: Option<u64>,
 }
 
-impl Snapshots {
-    pub fn are_wanted(&self) -> bool {
-        !self.wanted.is_empty()
+impl OutgoingSnapshots {
+    pub fn has_requests(&self) -> bool {
+        !self.requested.is_empty()
     }
 
     /// Assigns the requested snapshots to the flush that is starting. `envelope` is the raft snapshot that describes the flushed state.
-    pub fn frozen(&mut self, envelope: Option<Snapshot>) {
+    pub fn on_flush_started(&mut self, envelope: Option<Snapshot>) {
         let Some(envelope) = envelope else { return };
-        let wanted = std::mem::take(&mut self.wanted).into_values();
-        self.frozen.extend(wanted.map(|message| Message { snapshot: Some(envelope.clone()), ..message }));
+        let requested = std::mem::take(&mut self.requested).into_values();
+        self.flushing.extend(requested.map(|message| Message { snapshot: Some(envelope.clone()), ..message }));
     }
 
     /// Requeues the snapshot requests of a flush that failed.
-    pub fn thawed(&mut self) {
-        let frozen = std::mem::take(&mut self.frozen);
+    pub fn on_flush_aborted(&mut self) {
+        let frozen = std::mem::take(&mut self.flushing);
         for message in frozen {
-            self.wanted.entry(message.to).or_insert(message);
+            self.requested.entry(message.to).or_insert(message);
         }
     }
 
     /// Returns whether the raft log must be retained so that a follower can continue after its snapshot. This starts as soon as raft requests the snapshot.
-    fn hold_log(&self) -> bool {
-        self.are_wanted() || !self.frozen.is_empty() || !self.sent.is_empty()
+    fn must_retain_log(&self) -> bool {
+        self.has_requests() || !self.flushing.is_empty() || !self.sent.is_empty()
     }
 
     /// Drops the snapshot requests that were not made in the current leader term.
-    pub fn follow_leadership(&mut self, leads: Option<u64>) {
-        self.wanted.retain(|_, message| Some(message.term) == leads);
+    pub fn drop_stale_requests(&mut self, leader_term: Option<u64>) {
+        self.requested.retain(|_, message| Some(message.term) == leader_term);
     }
 
     /// Drops the snapshots for removed members, because the transport never reports the outcome of those transfers.
     fn retain(&mut self, is_member: impl Fn(u64) -> bool) {
-        self.wanted.retain(|peer, _| is_member(*peer));
-        self.frozen.retain(|message| is_member(message.to));
+        self.requested.retain(|peer, _| is_member(*peer));
+        self.flushing.retain(|message| is_member(message.to));
         self.sent.retain(|peer, _| is_member(*peer));
     }
 }
 
 /// Returns the file name under which the transport saves a received database snapshot.
-pub fn image_name(index: u64) -> PathBuf {
+pub fn db_snapshot_name(index: u64) -> PathBuf {
     format!("{index:016x}.snap.db").into()
 }
 
@@ -108,16 +108,16 @@ pub fn image_name(index: u64) -> PathBuf {
 ///
 /// # Errors
 /// The snapshot file is missing, or the disk failed.
-pub fn adopt_image(files: &Files, index: u64) -> Result<(), Fatal> {
+pub fn replace_backend(files: &Files, index: u64) -> Result<(), Fatal> {
     let Files { disk, layout, .. } = files;
-    let image = files.image(index);
+    let path = files.db_snapshot_path(index);
     let failed = |e: std::io::Error| {
         Fatal::new(format!(
             "failed to find database snapshot file (snap: snapshot file doesn't exist): {}: {e}",
-            image.display()
+            path.display()
         ))
     };
-    disk.rename(&image, &layout.db).map_err(failed)?;
+    disk.rename(&path, &layout.db).map_err(failed)?;
     disk.sync_dir(&layout.snap).map_err(failed)
 }
 
@@ -147,7 +147,7 @@ impl Install {
     pub fn run(self) -> Result<Installed, Fatal> {
         let Install { files, metadata } = self;
         failpoint::point!("applyBeforeOpenSnapshot");
-        adopt_image(&files, metadata.index)?;
+        replace_backend(&files, metadata.index)?;
         let mut store = Store::open(files.disk.clone(), &files.layout.db, files.store)?;
         let index = store.consistent_index();
         if index != metadata.index {
@@ -156,7 +156,7 @@ impl Install {
                 metadata.index
             )));
         }
-        store.settle_members(&metadata.conf_state);
+        store.reconcile_members(&metadata.conf_state);
         tracing::info!("applySnapshot: opened snapshot backend");
         failpoint::point!("applyAfterOpenSnapshot");
         Ok(Installed { store, metadata })
@@ -165,29 +165,29 @@ impl Install {
 
 impl<T> Member<T> {
     /// Queues raft's request to send a snapshot to a peer.
-    pub(super) fn want_snapshot(&mut self, message: Message) {
-        self.snapshots.wanted.insert(message.to, message);
+    pub(super) fn queue_snapshot(&mut self, message: Message) {
+        self.snapshots.requested.insert(message.to, message);
     }
 
     /// Sends database snapshots to the peers that waited for the flush that just finished.
     pub(super) fn send_snapshots(&mut self) {
-        for message in std::mem::take(&mut self.snapshots.frozen) {
+        for message in std::mem::take(&mut self.snapshots.flushing) {
             let index = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.metadata.index);
-            self.snapshots.sent.insert(message.to, Sent { index, until_ms: None });
+            self.snapshots.sent.insert(message.to, SentSnapshot { index, until_ms: None });
             self.out.push(Output::SendSnapshot { message, applied: self.applied.clone() });
         }
     }
 
     /// Returns whether the database snapshot file for `index` exists. Installing a missing one would be fatal.
-    pub(super) fn has_image(&self, index: u64) -> bool {
-        self.files.disk.exists(&self.files.image(index)).unwrap_or(true)
+    pub(super) fn has_db_snapshot(&self, index: u64) -> bool {
+        self.files.disk.exists(&self.files.db_snapshot_path(index)).unwrap_or(true)
     }
 
     /// Deletes a received database snapshot unless it is about to be installed. If a crash undoes the deletion, the next start repeats it. In production, the disk space is freed incrementally in the background.
-    pub(super) fn drop_unwanted_image(&self, index: u64) {
+    pub(super) fn remove_unused_db_snapshot(&self, index: u64) {
         let is_wanted = self.applied.index() < index && self.raft.basic_status().hard_state.commit >= index;
-        if !is_wanted && let Err(e) = self.files.disk.remove_file(&self.files.image(index)) {
-            tracing::warn!(path = %self.files.image(index).display(), error = %e, "failed to remove orphaned .snap.db file");
+        if !is_wanted && let Err(e) = self.files.disk.remove_file(&self.files.db_snapshot_path(index)) {
+            tracing::warn!(path = %self.files.db_snapshot_path(index).display(), error = %e, "failed to remove orphaned .snap.db file");
         }
     }
 
@@ -200,76 +200,76 @@ impl<T> Member<T> {
     }
 
     /// Stops tracking snapshots for members that have been removed.
-    pub(super) fn forget_snapshots_of_others(&mut self) {
+    pub(super) fn drop_snapshots_for_removed(&mut self) {
         let store = &self.store;
         self.snapshots.retain(|peer| !store.is_removed(peer));
     }
 
     /// Stops tracking snapshots whose followers have caught up. A follower that is active but still behind gets more time, because installing a snapshot reads all its keys.
-    fn follow_snapshots(&mut self) {
+    fn prune_sent_snapshots(&mut self) {
         if self.snapshots.sent.is_empty() {
             return;
         }
-        let (now_ms, kept_ms) = (self.now_ms, self.now_ms + self.config.release_delay_ms);
+        let (now_ms, retain_until_ms) = (self.now_ms, self.now_ms + self.config.release_delay_ms);
         let last = self.raft.last_index();
         // Only the leader knows the followers' progress.
-        for (peer, progress) in self.raft.progress().filter(|_| self.leads.is_some()) {
+        for (peer, progress) in self.raft.progress().filter(|_| self.leader_term.is_some()) {
             let Some(sent) = self.snapshots.sent.get_mut(&peer) else { continue };
             // Passing the snapshot index is not enough: a follower that is still installing appends later entries only up to its memory limit.
             if progress.match_index >= sent.index && progress.match_index + self.config.catchup_entries >= last {
                 sent.until_ms = Some(now_ms);
             } else if progress.recent_active {
-                sent.until_ms = sent.until_ms.map(|_| kept_ms);
+                sent.until_ms = sent.until_ms.map(|_| retain_until_ms);
             }
         }
         self.snapshots.sent.retain(|_, sent| sent.until_ms.is_none_or(|until_ms| until_ms > now_ms));
     }
 
     /// Compacts the in-memory raft log, unless a follower needs it after a snapshot. Applied entries are kept only for followers; one that needs compacted entries gets a database snapshot instead.
-    pub(super) fn tick_log_release(&mut self) {
-        self.follow_snapshots();
-        let held = self.snapshots.hold_log() && self.raft.storage().bytes() <= HELD_LOG_BYTES;
+    pub(super) fn tick_log_compaction(&mut self) {
+        self.prune_sent_snapshots();
+        let held = self.snapshots.must_retain_log() && self.raft.storage().bytes() <= MAX_RETAINED_LOG_BYTES;
         let (index, storage) = (self.applied.index(), self.raft.storage());
         // After a restart the backend can be ahead of raft's applied index. Do not compact entries that raft has yet to deliver.
         let replayed = self.raft.basic_status().applied >= index;
-        let last_v2 = self.checkpointing.last_v2;
-        let is_long = index >= storage.snapshot().metadata.index + self.config.release_entries
-            || storage.bytes() > LOG_BYTES
+        let last_v2 = self.flush.last_v2;
+        let should_compact = index >= storage.snapshot().metadata.index + self.config.release_entries
+            || storage.bytes() > MAX_LOG_BYTES
             || (storage.first_index()..index).contains(&last_v2);
-        let Some(term) = storage.term(index).filter(|_| is_long && replayed && !held) else { return };
+        let Some(term) = storage.term(index).filter(|_| should_compact && replayed && !held) else { return };
         let metadata = SnapshotMetadata { index, term, conf_state: self.applied.conf_state().clone() };
         let keep = self.config.catchup_entries.min(index.saturating_sub(last_v2));
         let storage = self.raft.storage_mut();
         storage.set_snapshot(Snapshot { data: Bytes::new(), metadata });
-        storage.compact_behind(index, keep, LOG_BYTES);
+        storage.compact(index, keep, MAX_LOG_BYTES);
     }
 
     /// Starts the job that installs the leader's database snapshot. No other job may be running, because it could write to the old backend.
     pub(super) fn start_install(&mut self, metadata: SnapshotMetadata) {
         self.log_incoming_snapshot(&metadata, "applying snapshot");
         let files = self.files.clone();
-        self.start_job(|snapshotter| CheckpointJob::install(Install { files, metadata }, snapshotter));
+        self.start_job(|snapshotter| FlushJob::install(Install { files, metadata }, snapshotter));
     }
 
     /// Switches to the store that was opened from the leader's database snapshot.
-    pub(super) fn installed(&mut self, done: Installed) {
+    pub(super) fn finish_install(&mut self, done: Installed) {
         let Installed { mut store, metadata } = done;
         store.set_identity(self.cluster_id, self.member_id);
         store.set_capture_prev(self.store.captures_prev());
-        store.count_on(self.store.counts());
+        store.inherit_counts(self.store.counts());
         store.inherit_logins(self.applied.auth());
         self.store = store;
         // The next flush checks the free space again.
-        (self.store_room, self.checkpointing.again_ms) = (true, None);
-        self.follow_installed(&metadata);
-        self.settle_installed();
+        (self.backend_has_space, self.flush.retry_at_ms) = (true, None);
+        self.restore_from_snapshot(&metadata);
+        self.resume_after_install();
     }
 
-    fn follow_installed(&mut self, metadata: &SnapshotMetadata) {
+    fn restore_from_snapshot(&mut self, metadata: &SnapshotMetadata) {
         self.log_incoming_snapshot(metadata, "applied snapshot");
         let (applied, _) = self.store.publish();
         if applied.auth().may_hide_revocation(self.applied.auth()) {
-            self.out.push(Output::Tokens(TokenChange::AllDropped));
+            self.out.push(Output::Tokens(TokenChange::AllInvalidated));
         }
         self.applied = applied.clone();
         self.out.push(Output::Replaced { applied });
@@ -277,8 +277,8 @@ impl<T> Member<T> {
         for (id, lease) in self.applied.leases() {
             self.lessor.restore(id, lease.ttl(), lease.remaining_ttl());
         }
-        (self.checkpointing.snapshot_index, self.checkpointing.recorded) = (metadata.index, metadata.index);
-        self.checkpointing.since_ms = self.now_ms;
+        (self.flush.snapshot_index, self.flush.durable_snapshot_index) = (metadata.index, metadata.index);
+        self.flush.last_flush_ms = self.now_ms;
         self.members_changed();
     }
 }

@@ -1,7 +1,7 @@
 //! Lease timing: keepalives, expiry and lease checkpoints. The store holds the replicated lease state. The leader decides here, using its own clock, when a lease expires.
 
 use super::{Internal, Member, Output, Waiter};
-use crate::{Request, Response, Who, access};
+use crate::{Request, Response, Principal, access};
 use api::pb::etcdserverpb as pb;
 use api::raft::EntryKind;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -20,33 +20,33 @@ const CHECKPOINT_BATCH: usize = 1000;
 
 /// Tracks the revocation of expired leases, and the keepalives that wait for a revocation.
 #[derive(Debug)]
-pub struct Keeper<T> {
+pub struct LeaseExpiry<T> {
     next_ms: u64,
     /// IDs of the leases to revoke, in order of expiry.
     expired: VecDeque<i64>,
     revoking: usize,
-    waiting: BTreeMap<i64, Vec<(T, Who)>>,
+    waiting: BTreeMap<i64, Vec<(T, Principal)>>,
 }
 
-impl<T> Default for Keeper<T> {
+impl<T> Default for LeaseExpiry<T> {
     fn default() -> Self {
-        Keeper { next_ms: 0, expired: VecDeque::new(), revoking: 0, waiting: BTreeMap::new() }
+        LeaseExpiry { next_ms: 0, expired: VecDeque::new(), revoking: 0, waiting: BTreeMap::new() }
     }
 }
 
-impl<T> Keeper<T> {
+impl<T> LeaseExpiry<T> {
     /// Records that a lease revocation was applied or failed.
     pub fn revoke_done(&mut self) {
         self.revoking = self.revoking.saturating_sub(1);
     }
 
     /// Returns whether an expired lease is queued and another revocation may be proposed.
-    pub fn is_behind(&self) -> bool {
+    pub fn can_revoke(&self) -> bool {
         self.revoking < REVOKES_IN_FLIGHT && !self.expired.is_empty()
     }
 
     pub fn drain(&mut self) -> Vec<T> {
-        std::mem::take(&mut self.waiting).into_values().flatten().map(|(ticket, _)| ticket).collect()
+        std::mem::take(&mut self.waiting).into_values().flatten().map(|(responder, _)| responder).collect()
     }
 }
 
@@ -54,48 +54,48 @@ impl<T> Member<T> {
     /// Admits a LeaseKeepAlive or LeaseTimeToLive request. A follower forwards it to the leader.
     ///
     /// The leader treats it as a linearizable read (etcd `ensureLeadership`, `waitAppliedIndex`). Otherwise a deposed leader could grant a TTL that its successor does not know about, or a lagging leader could miss a new lease.
-    pub(super) fn ask_lessor(&mut self, ticket: T, who: &Who, request: Request) -> Result<(), (T, api::Error)> {
-        if self.leads.is_none() {
+    pub(super) fn admit_lease_request(&mut self, responder: T, principal: &Principal, request: Request) -> Result<(), (T, api::Error)> {
+        if self.leader_term.is_none() {
             if let Request::LeaseKeepAlive(r) = &request
-                && let Err(e) = access::check_renewal(who, r.id, &self.applied, &mut self.looked)
+                && let Err(e) = access::check_renewal(principal, r.id, &self.applied, &mut self.lease_access)
             {
-                return Err((ticket, e));
+                return Err((responder, e));
             }
-            self.out.push(Output::Forward { ticket, who: who.clone(), request });
+            self.out.push(Output::Forward { responder, principal: principal.clone(), request });
             return Ok(());
         }
         if let (true, Request::LeaseKeepAlive(r)) = (failpoint::mutant!("renewalUnconfirmed"), &request) {
-            self.keep_alive(ticket, who, r.id);
+            self.keep_alive(responder, principal, r.id);
             return Ok(());
         }
-        self.read(ticket, who, request)
+        self.read(responder, principal, request)
     }
 
     /// Renews a lease. The caller must have confirmed leadership with ReadIndex and waited for that index to be applied.
-    pub(super) fn keep_alive(&mut self, ticket: T, who: &Who, lease: i64) {
-        if let Err(e) = access::check_renewal(who, lease, &self.applied, &mut self.looked) {
-            return self.reply(ticket, Err(e));
+    pub(super) fn keep_alive(&mut self, responder: T, principal: &Principal, lease: i64) {
+        if let Err(e) = access::check_renewal(principal, lease, &self.applied, &mut self.lease_access) {
+            return self.reply(responder, Err(e));
         }
         match self.lessor.renew(lease, self.now_ms) {
             Renewal::Renewed { clear_checkpoint: true, .. } => {
                 let checkpoints = vec![pb::LeaseCheckpoint { id: lease, remaining_ttl: 0 }];
                 let request = pb::LeaseCheckpointRequest { checkpoints };
-                self.propose_as(Waiter::Renew(ticket, who.clone(), lease), |q| q.lease_checkpoint = Some(request));
+                self.propose_as(Waiter::Renew(responder, principal.clone(), lease), |q| q.lease_checkpoint = Some(request));
             }
             Renewal::Renewed { ttl, .. } => {
-                self.tally.leases_renewed += 1;
-                self.answer_keep_alive(ticket, lease, ttl);
+                self.counters.leases_renewed += 1;
+                self.reply_keep_alive(responder, lease, ttl);
             }
-            Renewal::Unknown => self.answer_keep_alive(ticket, lease, 0),
-            Renewal::Expired => self.leases.waiting.entry(lease).or_default().push((ticket, who.clone())),
+            Renewal::Unknown => self.reply_keep_alive(responder, lease, 0),
+            Renewal::Expired => self.leases.waiting.entry(lease).or_default().push((responder, principal.clone())),
             // This member has just lost leadership, so forward to the new leader.
-            Renewal::NotPrimary => self.forward_keep_alive(ticket, who.clone(), lease),
+            Renewal::NotPrimary => self.forward_keep_alive(responder, principal.clone(), lease),
         }
     }
 
-    fn forward_keep_alive(&mut self, ticket: T, who: Who, id: i64) {
+    fn forward_keep_alive(&mut self, responder: T, principal: Principal, id: i64) {
         let request = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
-        self.out.push(Output::Forward { ticket, who, request });
+        self.out.push(Output::Forward { responder, principal, request });
     }
 
     /// Demotes the lessor after losing leadership. Keepalives that waited for a revocation are forwarded, because the new leader may keep their lease alive (etcd `demotec`).
@@ -103,24 +103,24 @@ impl<T> Member<T> {
         self.lessor.demote();
         self.leases.expired.clear();
         for (lease, waiting) in std::mem::take(&mut self.leases.waiting) {
-            waiting.into_iter().for_each(|(ticket, who)| self.forward_keep_alive(ticket, who, lease));
+            waiting.into_iter().for_each(|(responder, principal)| self.forward_keep_alive(responder, principal, lease));
         }
     }
 
-    fn answer_keep_alive(&mut self, ticket: T, id: i64, ttl: i64) {
+    fn reply_keep_alive(&mut self, responder: T, id: i64, ttl: i64) {
         let response = pb::LeaseKeepAliveResponse { header: Some(self.applied.header()), id, ttl };
-        self.reply(ticket, Ok(Response::LeaseKeepAlive(response)));
+        self.reply(responder, Ok(Response::LeaseKeepAlive(response)));
     }
 
     /// Serves a LeaseTimeToLive request. As for [`Member::keep_alive`], leadership must have been confirmed with ReadIndex.
-    pub(super) fn time_to_live(&mut self, ticket: T, who: &Who, request: &pb::LeaseTimeToLiveRequest) {
-        let asked = Request::LeaseTimeToLive(*request);
-        if self.leads.is_none() {
-            return self.out.push(Output::Forward { ticket, who: who.clone(), request: asked });
+    pub(super) fn time_to_live(&mut self, responder: T, principal: &Principal, request: &pb::LeaseTimeToLiveRequest) {
+        let ttl_request = Request::LeaseTimeToLive(*request);
+        if self.leader_term.is_none() {
+            return self.out.push(Output::Forward { responder, principal: principal.clone(), request: ttl_request });
         }
         // Authorize again, because permissions may have changed since the request was admitted.
-        if let Err(e) = access::check_admission(who, &asked, &self.applied, &mut self.looked) {
-            return self.reply(ticket, Err(e));
+        if let Err(e) = access::check_admission(principal, &ttl_request, &self.applied, &mut self.lease_access) {
+            return self.reply(responder, Err(e));
         }
         failpoint::point!("beforeLookupWhenLeaseTimeToLive");
         let id = request.id;
@@ -132,33 +132,33 @@ impl<T> Member<T> {
             }
             _ => pb::LeaseTimeToLiveResponse { header, id, ttl: -1, granted_ttl: 0, keys: Vec::new() },
         };
-        self.reply(ticket, Ok(Response::LeaseTimeToLive(response)));
+        self.reply(responder, Ok(Response::LeaseTimeToLive(response)));
     }
 
-    pub(super) fn list_leases(&mut self, ticket: T) -> Result<(), (T, api::Error)> {
+    pub(super) fn list_leases(&mut self, responder: T) -> Result<(), (T, api::Error)> {
         let leases = self.lessor.leases().into_iter().map(|id| pb::LeaseStatus { id }).collect();
         let response = pb::LeaseLeasesResponse { header: Some(self.applied.header()), leases };
-        self.reply(ticket, Ok(Response::LeaseLeases(response)));
+        self.reply(responder, Ok(Response::LeaseLeases(response)));
         Ok(())
     }
 
     pub(super) fn lease_revoked(&mut self, id: i64) {
         self.lessor.revoke(id);
-        for (ticket, _) in self.leases.waiting.remove(&id).unwrap_or_default() {
-            self.answer_keep_alive(ticket, id, 0);
+        for (responder, _) in self.leases.waiting.remove(&id).unwrap_or_default() {
+            self.reply_keep_alive(responder, id, 0);
         }
     }
 
     /// Queues expired leases for revocation and proposes due lease checkpoints. Does nothing on a follower.
     pub(super) fn tick_leases(&mut self) {
-        if self.leads.is_none() {
+        if self.leader_term.is_none() {
             return;
         }
         if self.now_ms >= self.leases.next_ms {
             self.leases.next_ms = self.now_ms + EXPIRY_INTERVAL_MS;
-            let room = EXPIRY_BATCH.saturating_sub(self.leases.expired.len());
-            let expired = self.lessor.expired(self.now_ms, room);
-            self.tally.leases_expired += expired.len() as u64;
+            let capacity = EXPIRY_BATCH.saturating_sub(self.leases.expired.len());
+            let expired = self.lessor.expired(self.now_ms, capacity);
+            self.counters.leases_expired += expired.len() as u64;
             self.leases.expired.extend(expired);
             self.propose_checkpoints();
         }
@@ -167,8 +167,8 @@ impl<T> Member<T> {
     /// Proposes revocations for a limited number of expired leases. Only the leader does so, directly into its own log, so a revocation is never forwarded to a later leader.
     pub(super) fn propose_revocations(&mut self) {
         let mut regranted = None;
-        while self.leads.is_some()
-            && self.leases.is_behind()
+        while self.leader_term.is_some()
+            && self.leases.can_revoke()
             && let Some(id) = self.leases.expired.pop_front()
         {
             // While the lease was queued, a client may have revoked it and granted a new one with the same ID.
@@ -182,7 +182,7 @@ impl<T> Member<T> {
             self.leases.revoking += 1;
             let request = pb::LeaseRevokeRequest { id };
             let root = self.applied.auth().root_claim();
-            self.propose_claiming(root, Waiter::Internal(Internal::Revoke(id)), |q| q.lease_revoke = Some(request));
+            self.propose_with_identity(root, Waiter::Internal(Internal::Revoke(id)), |q| q.lease_revoke = Some(request));
         }
     }
 
@@ -205,7 +205,7 @@ impl<T> Member<T> {
             let checkpoints =
                 batch.iter().map(|&(id, remaining_ttl)| pb::LeaseCheckpoint { id, remaining_ttl }).collect();
             let request = pb::LeaseCheckpointRequest { checkpoints };
-            self.propose_internal(Internal::Checkpoint, |q| q.lease_checkpoint = Some(request));
+            self.propose_internal(Internal::LeaseCheckpoint, |q| q.lease_checkpoint = Some(request));
         }
     }
 }

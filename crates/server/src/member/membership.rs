@@ -4,7 +4,7 @@
 
 use super::events::{duration_text, hex};
 use super::{Member, Output, request_timeout_ms};
-use crate::{Request, Response, Who};
+use crate::{Request, Response, Principal};
 use api::identity::member_id;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind};
@@ -16,20 +16,20 @@ const HEALTHY_MS: u64 = 5000;
 /// Percentage of the leader's log that a learner must have before it can be promoted (etcd `readyPercentThreshold`).
 pub(super) const READY_PERCENT: u64 = 90;
 /// Timeout for membership changes. Go etcd has no server-side timeout for them, so a client would wait forever for a change that raft dropped.
-const CHANGE_WAIT_MS: u64 = 60_000;
+const CHANGE_TIMEOUT_MS: u64 = 60_000;
 
 /// A client request that waits for its membership change to be applied.
 #[derive(Debug)]
-pub struct Changing<T> {
-    ticket: T,
-    what: Change,
+pub struct PendingChange<T> {
+    responder: T,
+    kind: ChangeKind,
     /// Kind of the conf change and ID of the member that it concerns.
     subject: (ConfChangeKind, u64),
     deadline_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Change {
+enum ChangeKind {
     Add(u64),
     Remove,
     Update,
@@ -39,29 +39,29 @@ enum Change {
 /// Peer connectivity, and the pending membership and leadership transfer requests.
 #[derive(Debug)]
 pub struct Membership<T> {
-    waiting: BTreeMap<u64, Changing<T>>,
+    waiting: BTreeMap<u64, PendingChange<T>>,
     /// Time at which each connected peer became active, in milliseconds of the driver's clock.
     active_since: BTreeMap<u64, u64>,
     /// MoveLeader requests that wait for their target to become the leader.
-    moving: Vec<Moving<T>>,
+    transfers: Vec<PendingTransfer<T>>,
     /// Promotions that wait for the learner's outstanding acknowledgments.
-    promoting: Vec<Promoting<T>>,
+    promotions: Vec<PendingPromotion<T>>,
     /// Number of failed learner promotions by reason. The set of reasons is small.
-    pub(super) unpromoted: BTreeMap<String, u64>,
+    pub(super) promote_failures: BTreeMap<String, u64>,
 }
 
 #[derive(Debug)]
-struct Moving<T> {
-    ticket: T,
+struct PendingTransfer<T> {
+    responder: T,
     target: u64,
     deadline_ms: u64,
 }
 
 /// A MemberPromote request whose learner has started but was behind when the request arrived.
 #[derive(Debug)]
-struct Promoting<T> {
-    ticket: T,
-    who: Who,
+struct PendingPromotion<T> {
+    responder: T,
+    principal: Principal,
     id: u64,
     deadline_ms: u64,
 }
@@ -71,9 +71,9 @@ impl<T> Default for Membership<T> {
         Membership {
             waiting: BTreeMap::new(),
             active_since: BTreeMap::new(),
-            moving: Vec::new(),
-            promoting: Vec::new(),
-            unpromoted: BTreeMap::new(),
+            transfers: Vec::new(),
+            promotions: Vec::new(),
+            promote_failures: BTreeMap::new(),
         }
     }
 }
@@ -81,30 +81,30 @@ impl<T> Default for Membership<T> {
 impl<T> Membership<T> {
     /// Returns whether a client waits for conf change `id`, and its deadline has passed.
     pub(super) fn is_overdue(&self, id: u64, now_ms: u64) -> bool {
-        self.waiting.get(&id).is_some_and(|changing| changing.deadline_ms <= now_ms)
+        self.waiting.get(&id).is_some_and(|pending| pending.deadline_ms <= now_ms)
     }
 
     /// Returns the responder of the client that waits for conf change `id`.
-    pub(super) fn ticket(&self, id: u64) -> Option<&T> {
-        self.waiting.get(&id).map(|changing| &changing.ticket)
+    pub(super) fn responder(&self, id: u64) -> Option<&T> {
+        self.waiting.get(&id).map(|pending| &pending.responder)
     }
 
     /// Counts a failed promotion. The metric label is Go etcd's internal error text, which differs from what clients see.
-    fn count_unpromoted(&mut self, why: &api::Error) {
-        let text = match why {
+    fn count_promote_failure(&mut self, error: &api::Error) {
+        let text = match error {
             api::Error::MemberNotFound => "membership: ID not found",
             api::Error::MemberNotLearner => "membership: can only promote a learner member",
             other => other.message(),
         };
-        *self.unpromoted.entry(text.to_owned()).or_default() += 1;
+        *self.promote_failures.entry(text.to_owned()).or_default() += 1;
     }
 
     pub fn drain(&mut self) -> Vec<T> {
-        let changing = std::mem::take(&mut self.waiting).into_values().map(|changing| changing.ticket);
-        let promoting = std::mem::take(&mut self.promoting).into_iter().map(|promoting| promoting.ticket);
-        changing
-            .chain(promoting)
-            .chain(std::mem::take(&mut self.moving).into_iter().map(|moving| moving.ticket))
+        let pending = std::mem::take(&mut self.waiting).into_values().map(|pending| pending.responder);
+        let promotion = std::mem::take(&mut self.promotions).into_iter().map(|promotion| promotion.responder);
+        pending
+            .chain(promotion)
+            .chain(std::mem::take(&mut self.transfers).into_iter().map(|transfer| transfer.responder))
             .collect()
     }
 }
@@ -114,7 +114,7 @@ fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-type Refused<T> = (T, api::Error);
+type Rejected<T> = (T, api::Error);
 
 impl<T> Member<T> {
     /// Sets the time at which each connected peer became active, in milliseconds of the driver's clock. Disconnected peers are omitted. The driver calls this on every tick.
@@ -123,22 +123,22 @@ impl<T> Member<T> {
     }
 
     /// Admits a membership change request. Its URLs must already be validated and sorted.
-    pub(super) fn change_membership(&mut self, ticket: T, who: &Who, request: Request) -> Result<(), Refused<T>> {
+    pub(super) fn change_membership(&mut self, responder: T, principal: &Principal, request: Request) -> Result<(), Rejected<T>> {
         let outcome = match &request {
             Request::MemberAdd(r) => self.plan_add(r),
             Request::MemberRemove(r) => self.plan_remove(r.id),
             Request::MemberUpdate(r) => self.plan_update(r),
             Request::MemberPromote(r) => {
                 let deadline_ms = self.now_ms + self.config.tick_ms * self.config.election_ticks;
-                return self.promote(Promoting { ticket, who: who.clone(), id: r.id, deadline_ms });
+                return self.promote(PendingPromotion { responder, principal: principal.clone(), id: r.id, deadline_ms });
             }
-            other => return Err((ticket, api::Error::Other(format!("internal error: not a membership change: {other:?}").into()))),
+            other => return Err((responder, api::Error::Other(format!("internal error: not a membership change: {other:?}").into()))),
         };
         match outcome {
-            Ok((what, change)) => self.propose_change(ticket, what, change),
+            Ok((kind, change)) => self.propose_change(responder, kind, change),
             Err(e) => {
                 self.log_rejected_change(&request, &e);
-                Err((ticket, e))
+                Err((responder, e))
             }
         }
     }
@@ -148,41 +148,41 @@ impl<T> Member<T> {
     /// A learner reports that it is ready once it has applied the log, which can be before its acknowledgement reaches the
     /// leader. In a short log a single entry decides [`READY_PERCENT`], so a learner that has started gets an election
     /// timeout to catch up before the request is refused.
-    fn promote(&mut self, promoting: Promoting<T>) -> Result<(), Refused<T>> {
-        let id = promoting.id;
+    fn promote(&mut self, promotion: PendingPromotion<T>) -> Result<(), Rejected<T>> {
+        let id = promotion.id;
         if self.raft.basic_status().role != Role::Leader {
             let request = Request::MemberPromote(pb::MemberPromoteRequest { id });
-            self.out.push(Output::Forward { ticket: promoting.ticket, who: promoting.who, request });
+            self.out.push(Output::Forward { responder: promotion.responder, principal: promotion.principal, request });
             return Ok(());
         }
         let has_started = self.raft.progress().any(|(peer, p)| peer == id && p.match_index > 0)
             || self.applied.members().iter().any(|m| m.id == id && !m.name.is_empty());
         match self.plan_promote(id) {
-            Ok((what, change)) => self.propose_change(promoting.ticket, what, change),
-            Err(api::Error::LearnerNotReady) if has_started && self.now_ms < promoting.deadline_ms => {
-                self.membership.promoting.push(promoting);
+            Ok((kind, change)) => self.propose_change(promotion.responder, kind, change),
+            Err(api::Error::LearnerNotReady) if has_started && self.now_ms < promotion.deadline_ms => {
+                self.membership.promotions.push(promotion);
                 Ok(())
             }
-            Err(why) => {
-                self.log_rejected_change(&Request::MemberPromote(pb::MemberPromoteRequest { id }), &why);
-                self.membership.count_unpromoted(&why);
-                Err((promoting.ticket, why))
+            Err(error) => {
+                self.log_rejected_change(&Request::MemberPromote(pb::MemberPromoteRequest { id }), &error);
+                self.membership.count_promote_failure(&error);
+                Err((promotion.responder, error))
             }
         }
     }
 
-    fn propose_change(&mut self, ticket: T, what: Change, mut change: ConfChange) -> Result<(), Refused<T>> {
-        change.id = self.ids.draw();
-        let deadline_ms = self.now_ms + CHANGE_WAIT_MS;
+    fn propose_change(&mut self, responder: T, kind: ChangeKind, mut change: ConfChange) -> Result<(), Rejected<T>> {
+        change.id = self.ids.next_id();
+        let deadline_ms = self.now_ms + CHANGE_TIMEOUT_MS;
         self.membership
             .waiting
-            .insert(change.id, Changing { ticket, what, subject: (change.kind, change.node_id), deadline_ms });
+            .insert(change.id, PendingChange { responder, kind, subject: (change.kind, change.node_id), deadline_ms });
         self.submit_change(change);
         Ok(())
     }
 
     /// Returns whether the leader accepts conf changes. A new leader silently drops them until it has applied all entries from earlier terms, which is certain once an entry of its own term is applied.
-    fn takes_changes(&self) -> bool {
+    fn accepts_conf_changes(&self) -> bool {
         let status = self.raft.basic_status();
         !self.is_between_leaders() && self.raft.term(status.applied) == Some(status.hard_state.term)
     }
@@ -192,46 +192,46 @@ impl<T> Member<T> {
         if !self.membership.waiting.contains_key(&change.id) {
             return;
         }
-        let is_taken = match self.takes_changes() {
+        let accepted = match self.accepts_conf_changes() {
             true => self.raft.propose_conf_change(&change).is_ok(),
             // Hold at most one change. The leader would accept only the first, and each passed the quorum checks without the others.
             false => self.hold_change(&change),
         };
-        if !is_taken {
-            self.refuse_change(change.id, api::Error::Other("raft proposal dropped".into()));
+        if !accepted {
+            self.reject_change(change.id, api::Error::Other("raft proposal dropped".into()));
         }
     }
 
     /// Fails a membership request whose conf change was never appended to a raft log.
-    pub(super) fn refuse_change(&mut self, id: u64, why: api::Error) {
-        if let Some(changing) = self.membership.waiting.remove(&id) {
-            self.reply(changing.ticket, Err(why));
+    pub(super) fn reject_change(&mut self, id: u64, error: api::Error) {
+        if let Some(pending) = self.membership.waiting.remove(&id) {
+            self.reply(pending.responder, Err(error));
         }
     }
 
-    fn plan_add(&mut self, r: &pb::MemberAddRequest) -> Result<(Change, ConfChange), api::Error> {
+    fn plan_add(&mut self, r: &pb::MemberAddRequest) -> Result<(ChangeKind, ConfChange), api::Error> {
         self.check_add(r.is_learner)?;
         let id = member_id(&r.peer_ur_ls, "", Some(self.wall_ms() / 1000));
         let kind = if r.is_learner { ConfChangeKind::AddLearnerNode } else { ConfChangeKind::AddNode };
         let context = store::Member { id, is_learner: r.is_learner, ..with_urls(&r.peer_ur_ls) };
-        Ok((Change::Add(id), change(kind, id, context.json())))
+        Ok((ChangeKind::Add(id), change(kind, id, context.json())))
     }
 
-    fn plan_remove(&self, id: u64) -> Result<(Change, ConfChange), api::Error> {
+    fn plan_remove(&self, id: u64) -> Result<(ChangeKind, ConfChange), api::Error> {
         self.check_remove(id)?;
         // Never remove the last voter, even without `--strict-reconfig-check`, because the cluster could not continue.
         if self.voters().iter().map(|m| m.id).eq([id]) {
             return Err(api::Error::MemberNotEnoughStarted);
         }
-        Ok((Change::Remove, change(ConfChangeKind::RemoveNode, id, String::new())))
+        Ok((ChangeKind::Remove, change(ConfChangeKind::RemoveNode, id, String::new())))
     }
 
-    fn plan_update(&self, r: &pb::MemberUpdateRequest) -> Result<(Change, ConfChange), api::Error> {
+    fn plan_update(&self, r: &pb::MemberUpdateRequest) -> Result<(ChangeKind, ConfChange), api::Error> {
         let context = store::Member { id: r.id, ..with_urls(&r.peer_ur_ls) };
-        Ok((Change::Update, change(ConfChangeKind::UpdateNode, r.id, context.json())))
+        Ok((ChangeKind::Update, change(ConfChangeKind::UpdateNode, r.id, context.json())))
     }
 
-    fn plan_promote(&self, id: u64) -> Result<(Change, ConfChange), api::Error> {
+    fn plan_promote(&self, id: u64) -> Result<(ChangeKind, ConfChange), api::Error> {
         self.check_learner_ready(id)?;
         let voters = self.voters();
         let started = voters.iter().filter(|m| !m.name.is_empty()).count();
@@ -239,7 +239,7 @@ impl<T> Member<T> {
         if self.config.strict_reconfig_check && started + 1 < quorum(voters.len() + 1) {
             return Err(api::Error::MemberNotEnoughStarted);
         }
-        Ok((Change::Promote, change(ConfChangeKind::AddNode, id, store::promotion_json(id))))
+        Ok((ChangeKind::Promote, change(ConfChangeKind::AddNode, id, store::promotion_json(id))))
     }
 
     pub(super) fn voters(&self) -> Vec<pb::Member> {
@@ -247,12 +247,12 @@ impl<T> Member<T> {
     }
 
     /// Counts the voters that have been connected for at least `HEALTHY_MS`, including this member.
-    pub(super) fn healthy(&self, voters: &[pb::Member]) -> usize {
-        self.connected(voters, self.now_ms.saturating_sub(HEALTHY_MS))
+    pub(super) fn count_healthy(&self, voters: &[pb::Member]) -> usize {
+        self.count_connected(voters, self.now_ms.saturating_sub(HEALTHY_MS))
     }
 
     /// Counts the members that have been connected since `since_ms`, including this member.
-    pub(super) fn connected(&self, members: &[pb::Member], since_ms: u64) -> usize {
+    pub(super) fn count_connected(&self, members: &[pb::Member], since_ms: u64) -> usize {
         members.iter().filter(|m| m.id == self.member_id || self.is_connected(m.id, since_ms)).count()
     }
 
@@ -272,7 +272,7 @@ impl<T> Member<T> {
         if !learner && !first && started < quorum(voters.len() + 1) {
             return Err(api::Error::MemberNotEnoughStarted);
         }
-        match voters.len() > 1 && self.healthy(&voters) < quorum(voters.len() + 1) {
+        match voters.len() > 1 && self.count_healthy(&voters) < quorum(voters.len() + 1) {
             true => Err(api::Error::Unhealthy),
             false => Ok(()),
         }
@@ -291,7 +291,7 @@ impl<T> Member<T> {
         if id != self.member_id && !self.membership.active_since.contains_key(&id) {
             return Ok(());
         }
-        match self.healthy(&voters).saturating_sub(1) < quorum(rest.len()) {
+        match self.count_healthy(&voters).saturating_sub(1) < quorum(rest.len()) {
             true => Err(api::Error::Unhealthy),
             false => Ok(()),
         }
@@ -299,7 +299,7 @@ impl<T> Member<T> {
 
     /// Checks that the learner has caught up enough to be promoted. Only the leader has this information.
     fn check_learner_ready(&self, id: u64) -> Result<(), api::Error> {
-        let matched = |of: u64| self.raft.progress().find(|(id, _)| *id == of).map(|(_, p)| p.match_index);
+        let matched = |peer: u64| self.raft.progress().find(|(id, _)| *id == peer).map(|(_, p)| p.match_index);
         let Some(learner) = matched(id) else { return Err(api::Error::MemberNotFound) };
         let leader = matched(self.member_id).unwrap_or(0);
         match learner * 100 < leader * READY_PERCENT {
@@ -309,8 +309,8 @@ impl<T> Member<T> {
     }
 
     /// Responds to the client whose conf change was applied, or was rejected at apply time.
-    pub(super) fn settle_conf_change(&mut self, id: u64, outcome: Result<(), api::Error>) {
-        let Some(Changing { ticket, what, subject, .. }) = self.membership.waiting.remove(&id) else { return };
+    pub(super) fn complete_conf_change(&mut self, id: u64, outcome: Result<(), api::Error>) {
+        let Some(PendingChange { responder, kind, subject, .. }) = self.membership.waiting.remove(&id) else { return };
         if outcome.is_ok() {
             tracing::info!(
                 local_member_id = hex(self.member_id),
@@ -320,52 +320,52 @@ impl<T> Member<T> {
             );
         }
         match &outcome {
-            _ if !matches!(what, Change::Promote) || self.leads.is_none() => {}
-            Ok(()) => self.tally.promoted += 1,
-            Err(why) => self.membership.count_unpromoted(why),
+            _ if !matches!(kind, ChangeKind::Promote) || self.leader_term.is_none() => {}
+            Ok(()) => self.counters.promoted += 1,
+            Err(error) => self.membership.count_promote_failure(error),
         }
-        let result = outcome.map(|()| self.changed(what));
-        self.reply(ticket, result);
+        let result = outcome.map(|()| self.change_response(kind));
+        self.reply(responder, result);
     }
 
-    fn changed(&self, what: Change) -> Response {
+    fn change_response(&self, kind: ChangeKind) -> Response {
         // As in Go etcd, membership responses have no revision in the header.
         let header = Some(pb::ResponseHeader { revision: 0, ..self.applied.header() });
         let members = self.store.members();
-        match what {
-            Change::Add(id) => {
+        match kind {
+            ChangeKind::Add(id) => {
                 let member = members.iter().find(|m| m.id == id).cloned();
                 Response::MemberAdd(pb::MemberAddResponse { header, member, members })
             }
-            Change::Remove => Response::MemberRemove(pb::MemberRemoveResponse { header, members }),
-            Change::Update => Response::MemberUpdate(pb::MemberUpdateResponse { header, members }),
-            Change::Promote => Response::MemberPromote(pb::MemberPromoteResponse { header, members }),
+            ChangeKind::Remove => Response::MemberRemove(pb::MemberRemoveResponse { header, members }),
+            ChangeKind::Update => Response::MemberUpdate(pb::MemberUpdateResponse { header, members }),
+            ChangeKind::Promote => Response::MemberPromote(pb::MemberPromoteResponse { header, members }),
         }
     }
 
     pub(super) fn tick_membership(&mut self) {
-        for promoting in std::mem::take(&mut self.membership.promoting) {
-            if let Err((ticket, why)) = self.promote(promoting) {
-                self.reply(ticket, Err(why));
+        for promotion in std::mem::take(&mut self.membership.promotions) {
+            if let Err((responder, error)) = self.promote(promotion) {
+                self.reply(responder, Err(error));
             }
         }
         let now_ms = self.now_ms;
-        let late: Vec<_> = self.membership.waiting.extract_if(.., |_, waiting| waiting.deadline_ms <= now_ms).collect();
-        for (_, changing) in late {
-            if matches!(changing.what, Change::Promote) {
-                self.membership.count_unpromoted(&api::Error::Timeout);
+        let expired: Vec<_> = self.membership.waiting.extract_if(.., |_, waiting| waiting.deadline_ms <= now_ms).collect();
+        for (_, pending) in expired {
+            if matches!(pending.kind, ChangeKind::Promote) {
+                self.membership.count_promote_failure(&api::Error::Timeout);
             }
-            self.reply(changing.ticket, Err(api::Error::Timeout));
+            self.reply(pending.responder, Err(api::Error::Timeout));
         }
     }
 
     /// Starts a leadership transfer to the voter `target`. The response is sent once it is the leader.
-    pub(super) fn move_leader(&mut self, ticket: T, target: u64) -> Result<(), Refused<T>> {
+    pub(super) fn move_leader(&mut self, responder: T, target: u64) -> Result<(), Rejected<T>> {
         if self.raft.leader() != self.member_id {
-            return Err((ticket, api::Error::NotLeader));
+            return Err((responder, api::Error::NotLeader));
         }
         if !self.voters().iter().any(|m| m.id == target) {
-            return Err((ticket, api::Error::BadLeaderTransferee));
+            return Err((responder, api::Error::BadLeaderTransferee));
         }
         tracing::info!(
             local_member_id = hex(self.member_id),
@@ -377,17 +377,17 @@ impl<T> Member<T> {
             self.raft.transfer_leader(target);
         }
         let deadline_ms = self.now_ms + request_timeout_ms(&self.config);
-        self.membership.moving.push(Moving { ticket, target, deadline_ms });
-        self.settle_moves();
+        self.membership.transfers.push(PendingTransfer { responder, target, deadline_ms });
+        self.complete_transfers();
         Ok(())
     }
 
     /// Responds to the MoveLeader requests that have succeeded or timed out.
-    pub(super) fn settle_moves(&mut self) {
+    pub(super) fn complete_transfers(&mut self) {
         let (leader, now_ms) = (self.raft.leader(), self.now_ms);
-        let over = |moving: &mut Moving<T>| moving.target == leader || moving.deadline_ms <= now_ms;
-        let settled: Vec<_> = self.membership.moving.extract_if(.., over).collect();
-        for Moving { ticket, target, deadline_ms } in settled {
+        let is_done = |transfer: &mut PendingTransfer<T>| transfer.target == leader || transfer.deadline_ms <= now_ms;
+        let done: Vec<_> = self.membership.transfers.extract_if(.., is_done).collect();
+        for PendingTransfer { responder, target, deadline_ms } in done {
             let result = match target == leader {
                 true => Ok(Response::MoveLeader(pb::MoveLeaderResponse::default())),
                 false => Err(api::Error::Other("etcdserver: request timed out, leader transfer took too long".into())),
@@ -403,7 +403,7 @@ impl<T> Member<T> {
                 ),
                 Err(error) => tracing::warn!(local_member_id, %error, "leadership transfer failed"),
             }
-            self.reply(ticket, result);
+            self.reply(responder, result);
         }
     }
 }

@@ -9,10 +9,10 @@
 
 mod admit;
 mod boot;
-mod checkpoint;
+mod flush;
 mod compaction;
 mod events;
-mod figures;
+mod stats;
 mod force;
 mod held;
 mod install;
@@ -21,23 +21,23 @@ mod membership;
 mod peers;
 mod pending;
 mod replies;
-mod roll;
-mod turn;
+mod member_set;
+mod step;
 mod verify;
 mod versions;
 
 pub use admit::APPLY_GAP_MAX;
-pub use boot::{Beginning, BootConfig, Founder};
-pub use checkpoint::{CheckpointDone, CheckpointJob, JobKind, PURGE_INTERVAL_MS};
-pub use figures::{Figures, Tally};
-pub use install::{RELEASE_DELAY_MS, RELEASE_ENTRIES, image_name};
+pub use boot::{InitialCluster, BootConfig, InitialMember};
+pub use flush::{FlushDone, FlushJob, JobKind, PURGE_INTERVAL_MS};
+pub use stats::{MemberStats, Counters};
+pub use install::{RELEASE_DELAY_MS, RELEASE_ENTRIES, db_snapshot_name};
 pub use pending::Outcome;
 pub use verify::Verify;
 
 use crate::autocompact::{AutoCompactor, Policy};
-use crate::{Fatal, IdGenerator, LogTask, LogWriter, Logged, Request, TokenChange, Who, access};
+use crate::{Fatal, IdGenerator, WalTask, WalWriter, WalSynced, Request, TokenChange, Principal, access};
 use api::raft::Message;
-use checkpoint::Checkpointing;
+use flush::FlushState;
 use pending::{Internal, Pending, Waiter};
 use raft::RawNode;
 use std::collections::VecDeque;
@@ -79,18 +79,18 @@ pub struct Config {
     pub strict_reconfig_check: bool,
     /// Interval between lease checkpoints (feature gate `LeaseCheckpoint`); `None` disables them.
     pub lease_checkpoint_ms: Option<u64>,
-    pub choices: Choices,
+    pub tuning: Tuning,
     /// Size of unflushed new records, in bytes, that triggers a backend flush. New records are appended, so frequent small flushes cost the same as a few large ones. Deletions and overwritten changes trigger a flush only when all unflushed changes use four times this much memory.
-    pub checkpoint_bytes: usize,
+    pub flush_bytes: usize,
     /// Maximum time that a change waits before a backend flush starts.
-    pub checkpoint_ms: u64,
+    pub flush_interval_ms: u64,
     /// Memory limit in bytes, applied separately to unflushed changes and to uncommitted proposals. New proposals are rejected while either exceeds it.
-    pub unwritten_bytes: usize,
+    pub max_unwritten_bytes: usize,
 }
 
 /// Feature gates and rarely changed settings. The defaults match Go etcd, except for `fast_lease_keep_alive`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Choices {
+pub struct Tuning {
     /// Feature gate `PriorityRequest`: admits client lease revocations up to twice the apply backlog at which other proposals are rejected.
     pub priority_request: bool,
     /// Feature gate `FastLeaseKeepAlive`: the leader renews a known lease without waiting to apply committed entries. A keepalive can then succeed after another client has seen the lease revoked (etcd issue 20615).
@@ -98,29 +98,29 @@ pub struct Choices {
     /// Interval at which the leader checks whether a downgrade has finished; 0 disables the check.
     pub downgrade_check_ms: u64,
     /// Number of unflushed entries that triggers a backend flush.
-    pub checkpoint_entries: Option<u64>,
+    pub flush_entries: Option<u64>,
     /// Maximum burst of extra backend flushes that start as soon as the member has applied its whole log; 0 disables them. The allowance refills by one per [`Config::flush_interval_ms`]. Occasional writes therefore reach the backend file promptly, as with Go etcd's 100 ms commits, while sustained writes are still batched.
-    pub idle_checkpoints: u64,
+    pub idle_flushes: u64,
     /// Defragments the backend at startup if that frees at least this many bytes.
-    pub defragment_from: Option<u64>,
+    pub defrag_threshold_bytes: Option<u64>,
     /// Discard v2 keys, users and roles instead of refusing a directory or a leader's snapshot that has any.
     pub drop_v2_data: bool,
     /// Maximum number of keys that a request deletes before the member yields to peers and clients. It has no flag; simulations lower it.
-    pub keys_at_once: usize,
+    pub deletes_per_step: usize,
 }
 
-impl Default for Choices {
-    fn default() -> Choices {
-        Choices {
+impl Default for Tuning {
+    fn default() -> Tuning {
+        Tuning {
             priority_request: false,
             fast_lease_keep_alive: false,
             downgrade_check_ms: 5000,
-            checkpoint_entries: None,
-            idle_checkpoints: 0,
-            defragment_from: None,
+            flush_entries: None,
+            idle_flushes: 0,
+            defrag_threshold_bytes: None,
             drop_v2_data: false,
             // Deleting this many keys takes about 20 ms.
-            keys_at_once: 10_000,
+            deletes_per_step: 10_000,
         }
     }
 }
@@ -129,15 +129,15 @@ impl Default for Choices {
 #[derive(Debug)]
 pub enum Output<T> {
     /// Send this result to the caller of a request.
-    Reply { ticket: T, result: Outcome },
+    Reply { responder: T, result: Outcome },
     /// Run this read on the latest published [`Applied`], which is recent enough for it, after authorizing it with [`crate::access::check_read`].
-    Read { ticket: T, who: Who, request: Request },
+    Read { responder: T, principal: Principal, request: Request },
     /// A batch of entries was applied. The new state must reach readers before the replies that follow are sent, and the watch hub before the next batch.
     Published { applied: Arc<Applied>, changes: Vec<Change> },
     /// Run the job on a background thread and pass the result to [`Member::on_flush_done`].
-    Checkpoint(Box<CheckpointJob>),
+    Flush(Box<FlushJob>),
     /// The backend has been flushed. Stream a database snapshot of the latest published `Applied` to the caller.
-    Snapshot { ticket: T },
+    Snapshot { responder: T },
     /// The member has published its name and client URLs and is ready to serve clients.
     Serving,
     /// Send `message` to the peer with a database snapshot of `applied`, then call `Member::report_snapshot`.
@@ -145,9 +145,9 @@ pub enum Output<T> {
     /// A database snapshot from the leader replaced the local backend. Watchers have missed the events in between.
     Replaced { applied: Arc<Applied> },
     /// Fetch the versions of all peers and pass them to [`Member::peer_versions`].
-    AskVersions,
+    FetchVersions,
     /// Forward this request to the leader, because only the leader can serve it.
-    Forward { ticket: T, who: Who, request: Request },
+    Forward { responder: T, principal: Principal, request: Request },
     /// Simple auth tokens were assigned or invalidated.
     Tokens(TokenChange),
     /// Members were added, removed or updated. The latest published [`Applied`] has the new list.
@@ -166,18 +166,18 @@ fn request_timeout_ms(config: &Config) -> u64 {
 }
 
 /// A linearizable read that is waiting for its read index to be confirmed and applied.
-struct Reading<T> {
-    ticket: T,
-    who: Who,
+struct PendingRead<T> {
+    responder: T,
+    principal: Principal,
     request: Request,
     deadline_ms: u64,
 }
 
 /// A batch of reads that share one outstanding ReadIndex request.
-struct Asked<T> {
+struct ReadBatch<T> {
     context: u64,
-    asked_ms: u64,
-    reads: Vec<Reading<T>>,
+    sent_ms: u64,
+    reads: Vec<PendingRead<T>>,
 }
 
 /// One member of a cluster. `T` is the responder: an opaque handle that the driver uses to deliver a response to its caller.
@@ -192,61 +192,61 @@ pub struct Member<T> {
     /// Outgoing raft messages for peers.
     messages: Vec<Message>,
     leadership: peers::Leadership,
-    stall: peers::Stall,
-    log_tasks: Vec<LogTask>,
+    stall: peers::DiskMonitor,
+    wal_tasks: Vec<WalTask>,
     /// WAL sync results that wait to be processed until a database snapshot is installed.
-    logged: VecDeque<Logged>,
+    deferred_syncs: VecDeque<WalSynced>,
     /// Bytes of entries accepted from the leader while a database snapshot is being installed.
-    logged_bytes: usize,
+    deferred_bytes: usize,
     files: install::Files,
-    snapshots: install::Snapshots,
+    snapshots: install::OutgoingSnapshots,
     /// Whether the WAL has space for requests that add data.
-    log_room: bool,
+    wal_has_space: bool,
     /// Whether the next WAL segment could be preallocated.
-    log_next: bool,
+    wal_has_next_segment: bool,
     /// Bytes guaranteed to fit in the WAL, as of the last sync.
-    log_left: u64,
+    wal_free_bytes: u64,
     /// Value of `wal_free_bytes` when an append last did not fit, or 0. Puts are rejected until more than this is free.
-    log_short: u64,
+    wal_free_at_reject: u64,
     /// Whether the leader's latest entries were dropped because the WAL is full. A local proposal could then not be applied here, so its client would get no response.
-    log_misses: bool,
+    wal_dropped_entries: bool,
     /// Bytes of entries queued for the WAL writer and not yet synced.
-    log_owed: u64,
+    wal_inflight_bytes: u64,
     /// Bytes of accepted entries that raft has not yet returned in a `Ready`.
-    log_coming: u64,
+    wal_reserved_bytes: u64,
     /// Whether the disk had enough space the last time a backend flush was due.
-    store_room: bool,
+    backend_has_space: bool,
     store: Store,
     /// Batches of entries that are committed but not yet applied.
     committed: VecDeque<Message>,
     /// Number of entries already applied from the first batch in `committed`.
-    done: usize,
+    apply_offset: usize,
     /// The result of a flush job that finished while an entry was partially applied. It is processed once the entry is complete.
-    finished: Option<Box<CheckpointDone>>,
+    finished_job: Option<Box<FlushDone>>,
     applied: Arc<Applied>,
-    looked: access::Looked,
+    lease_access: access::LeaseAccessCache,
     ids: IdGenerator,
     now_ms: u64,
     next_tick_ms: u64,
     pending: Pending<T>,
-    held: held::Held,
-    reads_waiting: Vec<Reading<T>>,
-    reads_asked: VecDeque<Asked<T>>,
-    reads_confirmed: VecDeque<(u64, Vec<Reading<T>>)>,
+    held: held::HeldProposals,
+    reads_waiting: Vec<PendingRead<T>>,
+    reads_inflight: VecDeque<ReadBatch<T>>,
+    reads_confirmed: VecDeque<(u64, Vec<PendingRead<T>>)>,
     lessor: Lessor,
-    leases: leases::Keeper<T>,
+    leases: leases::LeaseExpiry<T>,
     compactor: Option<AutoCompactor>,
-    compaction: compaction::Compacting<T>,
-    checkpointing: Checkpointing<T>,
+    compaction: compaction::CompactionState<T>,
+    flush: FlushState<T>,
     versions: versions::Versions,
     /// The term in which this member is the leader, as of the last `update_leadership` call; `None` if it is not the leader.
-    leads: Option<u64>,
+    leader_term: Option<u64>,
     stopping: bool,
     /// A commit index from the leader that is beyond the local log, which means that acknowledged entries were lost.
-    log_lost: Option<u64>,
+    lost_commit: Option<u64>,
     /// The earliest time at which an invalid entry from a peer is logged again, in milliseconds.
     next_invalid_entry_warning_ms: u64,
-    tally: Tally,
+    counters: Counters,
     events: events::EventLog,
     out: Vec<Output<T>>,
 }
@@ -262,7 +262,7 @@ impl<T> Member<T> {
 
     /// Returns whether work remains for another `step`: expired leases, a raft `Ready` or committed entries.
     pub fn has_backlog(&self) -> bool {
-        self.leads.is_some() && self.leases.is_behind() || self.raft.has_ready() || !self.committed.is_empty()
+        self.leader_term.is_some() && self.leases.can_revoke() || self.raft.has_ready() || !self.committed.is_empty()
     }
 
     /// Advances the clock to `now_ms` and runs the timers that are due.
@@ -278,7 +278,7 @@ impl<T> Member<T> {
             }
         }
         if !failpoint::mutant!("revokeGuardForgotten") {
-            self.follow_leadership();
+            self.update_leadership();
         }
         if ticks > 0 {
             self.prune_held();
@@ -286,24 +286,24 @@ impl<T> Member<T> {
             self.tick_leadership();
             self.tick_stall();
             self.tick_membership();
-            self.settle_moves();
+            self.complete_transfers();
             self.tick_reads();
             self.tick_leases();
             self.tick_versions();
-            self.tick_checkpoint();
-            self.tick_log_release();
+            self.tick_purge();
+            self.tick_log_compaction();
             self.tick_autocompaction();
             self.tick_events();
-            if !self.log_room {
-                self.log_tasks.push(LogTask::LookForRoom);
+            if !self.wal_has_space {
+                self.wal_tasks.push(WalTask::CheckSpace);
             }
         }
         self.tick_compaction();
     }
 
     /// Returns whether an entry is partially applied. None of its changes are visible in the published state.
-    pub fn is_half_way(&self) -> bool {
-        self.store.is_half_way()
+    pub fn is_mid_apply(&self) -> bool {
+        self.store.has_partial_apply()
     }
 
     /// Returns the latest applied state that was published to readers.
@@ -343,7 +343,7 @@ impl<T> Member<T> {
 
     /// Moves the outputs produced since the last call to `into`, in order.
     pub fn take_outputs(&mut self, into: &mut Vec<Output<T>>) {
-        self.tell_elections();
+        self.log_elections();
         into.append(&mut self.out);
     }
 
@@ -353,48 +353,48 @@ impl<T> Member<T> {
     ///
     /// # Errors
     /// The disk failed.
-    pub fn stop(mut self, log: LogWriter, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
+    pub fn stop(mut self, wal: WalWriter, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
         self.halt(into)?;
-        log.close()
+        wal.close()
     }
 
     /// Performs [`Member::stop`] without closing the WAL.
     fn halt(&mut self, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
         self.stopping = true;
         let waiters = self.pending.drain();
-        for ticket in waiters.into_iter().filter_map(Waiter::ticket) {
-            self.reply(ticket, Err(api::Error::Stopped));
+        for responder in waiters.into_iter().filter_map(Waiter::into_responder) {
+            self.reply(responder, Err(api::Error::Stopped));
         }
-        let asked = std::mem::take(&mut self.reads_asked).into_iter().flat_map(|asked| asked.reads);
+        let inflight = std::mem::take(&mut self.reads_inflight).into_iter().flat_map(|inflight| inflight.reads);
         let confirmed = std::mem::take(&mut self.reads_confirmed).into_iter().flat_map(|(_, reads)| reads);
         let queued = std::mem::take(&mut self.reads_waiting);
-        for reading in asked.chain(confirmed).chain(queued) {
-            self.reply(reading.ticket, Err(api::Error::Stopped));
+        for read in inflight.chain(confirmed).chain(queued) {
+            self.reply(read.responder, Err(api::Error::Stopped));
         }
-        for ticket in self
+        for responder in self
             .leases
             .drain()
             .into_iter()
             .chain(self.compaction.drain())
-            .chain(self.checkpointing.drain())
+            .chain(self.flush.drain())
             .chain(self.membership.drain())
         {
-            self.reply(ticket, Err(api::Error::Stopped));
+            self.reply(responder, Err(api::Error::Stopped));
         }
         into.append(&mut self.out);
-        if !self.checkpoint_runs() {
-            self.last_checkpoint()?;
+        if !self.is_flushing() {
+            self.final_flush()?;
             into.append(&mut self.out);
         }
         Ok(())
     }
 
-    fn reply(&mut self, ticket: T, result: Outcome) {
-        self.out.push(Output::Reply { ticket, result });
+    fn reply(&mut self, responder: T, result: Outcome) {
+        self.out.push(Output::Reply { responder, result });
     }
 
     /// Fails a pending proposal with `e`. Internal proposals are retried by their own timers.
-    fn abandon(&mut self, waiter: Waiter<T>, e: api::Error) {
+    fn fail_proposal(&mut self, waiter: Waiter<T>, e: api::Error) {
         if let Waiter::Internal(Internal::Revoke(_)) = waiter {
             self.leases.revoke_done();
         }
@@ -403,34 +403,34 @@ impl<T> Member<T> {
         }
         // The client still gets `NoSpace` if the alarm proposal failed. Its write may have been applied. The next request that exceeds the quota raises the alarm.
         let e = if let Waiter::NoSpace(_) = waiter { api::Error::NoSpace } else { e };
-        if let Some(ticket) = waiter.ticket() {
-            self.tally.proposals_failed += 1;
-            self.reply(ticket, Err(e));
+        if let Some(responder) = waiter.into_responder() {
+            self.counters.proposals_failed += 1;
+            self.reply(responder, Err(e));
         }
     }
 
     fn expire_waiters(&mut self) {
-        let over = self.pending.expire(self.now_ms);
-        if !over.is_empty() {
-            let e = self.lateness(self.now_ms.saturating_sub(request_timeout_ms(&self.config)));
-            over.into_iter().for_each(|waiter| self.abandon(waiter, e.clone()));
+        let expired = self.pending.expire(self.now_ms);
+        if !expired.is_empty() {
+            let e = self.timeout_error(self.now_ms.saturating_sub(request_timeout_ms(&self.config)));
+            expired.into_iter().for_each(|waiter| self.fail_proposal(waiter, e.clone()));
         }
         let now = self.now_ms;
-        let mut late = Vec::new();
-        let asked = self.reads_asked.iter_mut().map(|asked| &mut asked.reads);
+        let mut timed_out = Vec::new();
+        let inflight = self.reads_inflight.iter_mut().map(|inflight| &mut inflight.reads);
         let confirmed = self.reads_confirmed.iter_mut().map(|(_, reads)| reads);
-        for queue in asked.chain(confirmed).chain(std::iter::once(&mut self.reads_waiting)) {
-            late.extend(queue.extract_if(.., |r| r.deadline_ms <= now));
+        for queue in inflight.chain(confirmed).chain(std::iter::once(&mut self.reads_waiting)) {
+            timed_out.extend(queue.extract_if(.., |r| r.deadline_ms <= now));
         }
-        self.tally.reads_failed += late.len() as u64;
-        if !late.is_empty() {
+        self.counters.reads_failed += timed_out.len() as u64;
+        if !timed_out.is_empty() {
             tracing::warn!(
                 timeout = events::duration_text(request_timeout_ms(&self.config)),
                 "timed out waiting for read index response (local node might have slow network)"
             );
         }
-        for reading in late {
-            self.reply(reading.ticket, Err(api::Error::Timeout));
+        for read in timed_out {
+            self.reply(read.responder, Err(api::Error::Timeout));
         }
     }
 }

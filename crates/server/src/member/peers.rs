@@ -3,7 +3,7 @@
 //! Everything that [`Member::take_messages`] returns may be sent immediately, including a leader's appends that are not yet synced locally. Messages that require durability (votes and acknowledgments) appear there only after the WAL writer has synced.
 
 use super::{Member, Output};
-use crate::log_writer;
+use crate::wal_writer;
 use api::raft::{Entry, EntryKind, Message, MessageType};
 use api::wire;
 use store::validate;
@@ -14,7 +14,7 @@ pub struct Leadership {
     /// Time since which no leader has been known, in milliseconds of the driver's clock.
     lost_ms: Option<u64>,
     /// ID of the leader in the last leader change log message; 0 for none.
-    told: u64,
+    last_logged: u64,
     /// ID of the last known leader, which was first seen at `elected_ms`.
     last: u64,
     elected_ms: u64,
@@ -22,15 +22,15 @@ pub struct Leadership {
 
 /// State for detecting and reacting to a stalled or full disk.
 #[derive(Debug, Default)]
-pub struct Stall {
+pub struct DiskMonitor {
     /// Index of the last locally durable entry. It has not advanced since `since_ms`, when entries up to `awaited` were pending.
     durable: u64,
     awaited: u64,
     since_ms: u64,
     /// Earliest time at which a leader with a full disk may try another leadership transfer.
-    full_again_ms: u64,
+    next_transfer_ms: u64,
     /// Whether a `.snap` file has been forced in order to release WAL segments.
-    is_relieved: bool,
+    snapshot_forced: bool,
     /// Target of the last leadership transfer attempt.
     target: u64,
 }
@@ -39,18 +39,18 @@ pub struct Stall {
 const ATTRIBUTES_MAX: usize = 64 << 10;
 
 /// Number of election timeouts between leadership transfers caused by a full disk. It keeps leadership from rotating on every tick when all disks are full.
-const FULL_PAUSE_TIMEOUTS: u64 = 10;
+const DISK_FULL_BACKOFF_TIMEOUTS: u64 = 10;
 
 /// Minimum time between two warnings about invalid entries from peers, in milliseconds.
 const INVALID_ENTRY_WARNING_INTERVAL_MS: u64 = 5000;
 
-fn brings_attributes(entry: &Entry) -> bool {
+fn sets_attributes(entry: &Entry) -> bool {
     let request = wire::decode_entry(&entry.data);
     entry.data.len() < ATTRIBUTES_MAX && request.is_ok_and(|request| request.cluster_member_attr_set.is_some())
 }
 
 /// Returns whether an entry adds no data, and is therefore allowed on a full disk.
-fn costs_nothing(entry: &Entry) -> bool {
+fn adds_no_data(entry: &Entry) -> bool {
     let request = || wire::decode_entry(&entry.data);
     entry.kind != EntryKind::Normal || request().is_ok_and(|request| validate::cost(&request) == 0)
 }
@@ -58,7 +58,7 @@ fn costs_nothing(entry: &Entry) -> bool {
 impl<T> Member<T> {
     /// Takes the raft messages to send to peers, in order. The transport omits acknowledgments that a later one supersedes.
     pub fn take_messages(&mut self) -> Vec<Message> {
-        if !self.messages.is_empty() && self.leads.is_none() {
+        if !self.messages.is_empty() && self.leader_term.is_none() {
             failpoint::point!("raftBeforeFollowerSend");
         }
         std::mem::take(&mut self.messages)
@@ -67,13 +67,13 @@ impl<T> Member<T> {
     /// Queues a message for a peer, or steps it into raft if it is addressed to this node.
     ///
     /// Messages to removed members are dropped. A member still learns that its removal is committed, because that message is queued before the removal is applied.
-    pub(super) fn post(&mut self, message: Message) {
+    pub(super) fn send(&mut self, message: Message) {
         if message.to == self.member_id {
             // Errors such as stale storage responses and dropped proposals are normal in raft.
             let _refused = self.raft.step(message);
         } else if message.to != 0 && !self.store.is_removed(message.to) {
             match message.kind {
-                MessageType::MsgSnap => self.want_snapshot(message),
+                MessageType::MsgSnap => self.queue_snapshot(message),
                 _ => self.messages.push(message),
             }
         }
@@ -83,32 +83,32 @@ impl<T> Member<T> {
     ///
     /// A database snapshot is saved before its `MsgSnap` arrives here. If raft ignores the message, for example because of a stale term, the file is deleted to leave space for the next one.
     pub fn receive(&mut self, message: Message) {
-        let image = message.snapshot.as_ref().map(|snapshot| snapshot.metadata.index);
-        let Some(index) = image.filter(|_| message.kind == MessageType::MsgSnap) else { return self.take(message) };
-        if self.has_image(index) {
-            let drop_v2_data = self.config.choices.drop_v2_data;
+        let snapshot_index = message.snapshot.as_ref().map(|snapshot| snapshot.metadata.index);
+        let Some(index) = snapshot_index.filter(|_| message.kind == MessageType::MsgSnap) else { return self.step_message(message) };
+        if self.has_db_snapshot(index) {
+            let drop_v2_data = self.config.tuning.drop_v2_data;
             if message.snapshot.as_ref().is_some_and(|snapshot| crate::v2::admits(snapshot, drop_v2_data)) {
-                self.take(message);
+                self.step_message(message);
             }
-            self.drop_unwanted_image(index);
+            self.remove_unused_db_snapshot(index);
         }
     }
 
-    fn take(&mut self, message: Message) {
+    fn step_message(&mut self, message: Message) {
         // A request that this member sent to the old leader is forwarded back if this member has since become the leader.
-        let passed_on = matches!(message.kind, MessageType::MsgProp | MessageType::MsgReadIndex);
-        let own = message.from == self.member_id && !passed_on;
-        let stray = message.to != self.member_id && !failpoint::mutant!("strayMessageTaken");
-        let strange = stray || own || message.from == 0;
-        if strange || self.stopping || self.applied.is_removed(message.from) || !self.has_valid_entries(&message) {
+        let forwarded = matches!(message.kind, MessageType::MsgProp | MessageType::MsgReadIndex);
+        let from_self = message.from == self.member_id && !forwarded;
+        let misaddressed = message.to != self.member_id && !failpoint::mutant!("strayMessageTaken");
+        let invalid = misaddressed || from_self || message.from == 0;
+        if invalid || self.stopping || self.applied.is_removed(message.from) || !self.has_valid_entries(&message) {
             return;
         }
-        let Some(message) = self.hold_peers(message).filter(|message| self.takes_entries(message)) else { return };
+        let Some(message) = self.hold_peer_proposal(message).filter(|message| self.admit_entries(message)) else { return };
         // A heartbeat's commit index never exceeds what the follower acknowledged, so one beyond the local log means that entries were lost.
         let heartbeat =
             message.kind == MessageType::MsgHeartbeat && message.term >= self.raft.basic_status().hard_state.term;
-        self.log_lost =
-            Some(message.commit).filter(|commit| heartbeat && *commit > self.raft.last_index()).or(self.log_lost);
+        self.lost_commit =
+            Some(message.commit).filter(|commit| heartbeat && *commit > self.raft.last_index()).or(self.lost_commit);
         // Ignore errors such as stale terms or proposals without a leader, because raft tolerates message loss.
         let _refused = self.raft.step(message);
     }
@@ -136,26 +136,26 @@ impl<T> Member<T> {
     }
 
     /// Returns whether the entries of a peer's message fit in the WAL and, during a snapshot installation, in memory. A dropped append is resent; a dropped proposal times out.
-    pub(super) fn takes_entries(&mut self, message: &Message) -> bool {
-        let brings =
-            message.kind == MessageType::MsgApp || message.kind == MessageType::MsgProp && self.leads.is_some();
-        if !brings || message.entries.is_empty() {
+    pub(super) fn admit_entries(&mut self, message: &Message) -> bool {
+        let appends =
+            message.kind == MessageType::MsgApp || message.kind == MessageType::MsgProp && self.leader_term.is_some();
+        if !appends || message.entries.is_empty() {
             return true;
         }
         // Forwarded proposals are subject to the same disk and memory limits as local ones.
-        let is_held_up = || self.uncommitted_bytes() > self.config.unwritten_bytes;
+        let over_memory_limit = || self.uncommitted_bytes() > self.config.max_unwritten_bytes;
         if message.kind == MessageType::MsgProp
-            && (!self.has_room() && !message.entries.iter().all(costs_nothing) || is_held_up())
+            && (!self.has_space() && !message.entries.iter().all(adds_no_data) || over_memory_limit())
         {
             return false;
         }
         // A starting member cannot serve until its attributes are published, so that entry may use the reserved WAL space.
-        let is_attributes = || message.kind == MessageType::MsgProp && message.entries.iter().all(brings_attributes);
-        let fits = self.log_takes(log_writer::cost(&message.entries));
+        let is_attributes = || message.kind == MessageType::MsgProp && message.entries.iter().all(sets_attributes);
+        let fits = self.reserve_wal_space(wal_writer::max_encoded_size(&message.entries));
         if message.kind == MessageType::MsgApp {
             // An append that follows dropped entries leaves a gap, so the member is still behind even if it fits.
-            let follows = message.index <= self.raft.last_index();
-            self.log_misses = !fits || self.log_misses && !follows;
+            let contiguous = message.index <= self.raft.last_index();
+            self.wal_dropped_entries = !fits || self.wal_dropped_entries && !contiguous;
         }
         if !fits && !is_attributes() {
             // With a full WAL this member cannot catch up soon, so start serving from the state that it has.
@@ -165,23 +165,23 @@ impl<T> Member<T> {
             return false;
         }
         let bytes = message.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
-        let takes = self.logged.is_empty() || self.logged_bytes + bytes <= self.config.unwritten_bytes;
-        if takes && !self.logged.is_empty() {
-            self.logged_bytes += bytes;
+        let accepted = self.deferred_syncs.is_empty() || self.deferred_bytes + bytes <= self.config.max_unwritten_bytes;
+        if accepted && !self.deferred_syncs.is_empty() {
+            self.deferred_bytes += bytes;
         }
-        takes
+        accepted
     }
 
     /// Reserves `bytes` in the WAL and returns whether they fit. An append that needs a new segment on a full disk would be fatal.
     ///
     /// After a failure, puts are rejected until the free space grows. The remaining space is kept for requests such as deletes and compactions.
-    pub(super) fn log_takes(&mut self, bytes: u64) -> bool {
-        let takes = self.log_owed + self.log_coming + bytes <= self.log_left;
-        match takes {
-            true => self.log_coming += bytes,
-            false => (self.log_room, self.log_short) = (false, self.log_left.max(self.log_short)),
+    pub(super) fn reserve_wal_space(&mut self, bytes: u64) -> bool {
+        let accepted = self.wal_inflight_bytes + self.wal_reserved_bytes + bytes <= self.wal_free_bytes;
+        match accepted {
+            true => self.wal_reserved_bytes += bytes,
+            false => (self.wal_has_space, self.wal_free_at_reject) = (false, self.wal_free_bytes.max(self.wal_free_at_reject)),
         }
-        takes
+        accepted
     }
 
     /// Reports that the transport could not reach `peer`, so in-flight messages are probably lost.
@@ -196,7 +196,7 @@ impl<T> Member<T> {
     }
 
     /// Fast-forwards all but two ticks of the election timeout (etcd `advanceTicks`), to shorten the first election after startup once peers are connected. Does nothing if a leader is known.
-    pub fn hasten_election(&mut self) {
+    pub fn advance_election_ticks(&mut self) {
         if self.raft.leader() != 0 {
             return;
         }
@@ -217,16 +217,16 @@ impl<T> Member<T> {
     }
 
     /// Returns whether the published state can serve linearizable reads without ReadIndex: this member is the only member, is the leader and has applied its whole log. The result is valid until the member's next input.
-    pub fn is_alone_and_current(&self) -> bool {
-        let is_alone = self.is_alone() || failpoint::mutant!("readAtRestWithPeers");
-        is_alone && self.leads.is_some() && !self.stopping && self.applied.index() == self.raft.last_index()
+    pub fn can_skip_read_index(&self) -> bool {
+        let is_alone = self.is_single_member() || failpoint::mutant!("readAtRestWithPeers");
+        is_alone && self.leader_term.is_some() && !self.stopping && self.applied.index() == self.raft.last_index()
     }
 
     /// Returns whether this member is the only member of its cluster, as of the newest applied entry.
     ///
     /// A leader that has removed itself from a two-member cluster also sees a single voter, but that voter is the other
     /// member, which can elect itself and accept writes.
-    pub(super) fn is_alone(&self) -> bool {
+    pub(super) fn is_single_member(&self) -> bool {
         let conf = self.applied.conf_state();
         let is_sole_voter =
             conf.voters == [self.member_id] || failpoint::mutant!("soleVoterIsAnother") && conf.voters.len() == 1;
@@ -240,26 +240,26 @@ impl<T> Member<T> {
     }
 
     /// Emits raft's log lines, then any leader change in the wording of etcd-io/raft's `node.go`.
-    pub(super) fn tell_elections(&mut self) {
+    pub(super) fn log_elections(&mut self) {
         self.log_raft();
         let status = self.raft.basic_status();
-        let (own, term) = (self.member_id, status.hard_state.term);
-        let (leader, before) = (status.leader, self.leadership.told);
+        let (local_id, term) = (self.member_id, status.hard_state.term);
+        let (leader, before) = (status.leader, self.leadership.last_logged);
         if leader == before {
             return;
         }
-        let what = match (before, leader) {
+        let change = match (before, leader) {
             (0, _) => format!("elected leader {leader:x}"),
             (_, 0) => format!("lost leader {before:x}"),
             _ => format!("changed leader from {before:x} to {leader:x}"),
         };
-        let text = format!("raft.node: {own:x} {what} at term {term}");
+        let text = format!("raft.node: {local_id:x} {change} at term {term}");
         self.out.push(Output::RaftLog(raft::LogLine { level: raft::LogLevel::Info, text }));
-        self.leadership.told = leader;
+        self.leadership.last_logged = leader;
     }
 
     /// Records the time at which a new leader is first seen.
-    pub(super) fn note_leader(&mut self) {
+    pub(super) fn record_leader(&mut self) {
         let leader = self.raft.leader();
         if leader != 0 && leader != self.leadership.last {
             (self.leadership.last, self.leadership.elected_ms) = (leader, self.now_ms);
@@ -267,7 +267,7 @@ impl<T> Member<T> {
     }
 
     /// Returns the error that best explains why a proposal made at `since_ms` timed out (etcd `parseProposeCtxErr`).
-    pub(super) fn lateness(&self, since_ms: u64) -> api::Error {
+    pub(super) fn timeout_error(&self, since_ms: u64) -> api::Error {
         let (elected_ms, leader) = (self.leadership.elected_ms, self.raft.leader());
         let lost_ms = elected_ms.saturating_sub(2 * self.config.tick_ms * self.config.election_ticks);
         if since_ms > lost_ms && since_ms < elected_ms {
@@ -275,9 +275,9 @@ impl<T> Member<T> {
         }
         let connected = match leader {
             0 => true,
-            own if own == self.member_id => {
+            local_id if local_id == self.member_id => {
                 let members = self.applied.members();
-                self.connected(&members, since_ms) > members.len() / 2
+                self.count_connected(&members, since_ms) > members.len() / 2
             }
             leader => self.is_connected(leader, since_ms),
         };
@@ -286,8 +286,8 @@ impl<T> Member<T> {
 
     /// Transfers leadership if the leader's WAL has stalled for an election timeout. Followers can still commit, but the leader cannot apply entries or respond to clients.
     pub(super) fn tick_stall(&mut self) {
-        self.tick_shortage();
-        if self.leads.is_none() {
+        self.tick_disk_space();
+        if self.leader_term.is_none() {
             self.stall.target = 0;
         }
         let (durable, last) = (self.raft.storage().last_index(), self.raft.last_index());
@@ -296,36 +296,36 @@ impl<T> Member<T> {
             (self.stall.durable, self.stall.awaited, self.stall.since_ms) = (durable, last, self.now_ms);
             return;
         }
-        if self.leads.is_some() && self.now_ms - self.stall.since_ms >= self.config.tick_ms * self.config.election_ticks
+        if self.leader_term.is_some() && self.now_ms - self.stall.since_ms >= self.config.tick_ms * self.config.election_ticks
         {
             // If the transfer fails, retry after another election timeout.
             self.stall.since_ms = self.now_ms;
-            self.hand_over("no WAL write has completed for an election timeout");
+            self.transfer_leadership("no WAL write has completed for an election timeout");
         }
     }
 
     /// Reacts to low disk space.
     ///
     /// If the WAL is running out of space, forces a `.snap` file while the required flush still fits, so that old segments can be deleted. A leader that must reject puts transfers leadership, because other members may still have space.
-    fn tick_shortage(&mut self) {
-        if self.log_room && self.log_next {
-            self.stall.is_relieved = false;
-        } else if !self.stall.is_relieved && self.applied.index() > self.checkpointing.snapshot_index {
-            self.stall.is_relieved = true;
-            self.checkpointing.force_snapshot = true;
+    fn tick_disk_space(&mut self) {
+        if self.wal_has_space && self.wal_has_next_segment {
+            self.stall.snapshot_forced = false;
+        } else if !self.stall.snapshot_forced && self.applied.index() > self.flush.snapshot_index {
+            self.stall.snapshot_forced = true;
+            self.flush.force_snapshot = true;
         }
         // Poll the free space here, because no flush would check it while there is nothing to write.
-        if !self.store_room && self.checkpointing.again_ms.is_none() {
-            self.store_room = self.has_room_for_checkpoint();
+        if !self.backend_has_space && self.flush.retry_at_ms.is_none() {
+            self.backend_has_space = self.has_space_for_flush();
         }
-        if self.leads.is_some() && !self.has_room() && self.now_ms >= self.stall.full_again_ms {
+        if self.leader_term.is_some() && !self.has_space() && self.now_ms >= self.stall.next_transfer_ms {
             let timeout_ms = self.config.tick_ms * self.config.election_ticks;
-            self.stall.full_again_ms = self.now_ms + FULL_PAUSE_TIMEOUTS * timeout_ms;
-            self.hand_over("the disk is full");
+            self.stall.next_transfer_ms = self.now_ms + DISK_FULL_BACKOFF_TIMEOUTS * timeout_ms;
+            self.transfer_leadership("the disk is full");
         }
     }
 
-    fn hand_over(&mut self, why: &str) {
+    fn transfer_leadership(&mut self, reason: &str) {
         let voters = self.raft.progress().filter(|(id, progress)| *id != self.member_id && !progress.is_learner);
         let reachable = voters.filter(|(id, _)| self.is_connected(*id, self.now_ms));
         // Prefer a different target after a failed attempt. A follower that is installing a snapshot looks up to date but cannot lead yet.
@@ -334,7 +334,7 @@ impl<T> Member<T> {
             return;
         };
         self.stall.target = target;
-        self.out.push(Output::Note(format!("{why}; transferring leadership to {target:x}; check this member's disk")));
+        self.out.push(Output::Note(format!("{reason}; transferring leadership to {target:x}; check this member's disk")));
         self.raft.transfer_leader(target);
     }
 
@@ -346,7 +346,7 @@ impl<T> Member<T> {
 
     /// Notifies the driver of a membership change, so that it updates the transport or stops this member if it was removed.
     pub(super) fn members_changed(&mut self) {
-        self.forget_snapshots_of_others();
+        self.drop_snapshots_for_removed();
         self.out.push(match self.store.is_removed(self.member_id) {
             true => Output::Removed,
             false => Output::MembersChanged,

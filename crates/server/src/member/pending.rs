@@ -1,6 +1,6 @@
 //! Tracks the proposals that have been submitted but not yet applied.
 
-use crate::{Response, Who};
+use crate::{Response, Principal};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The party that waits for a proposal, which determines what happens when it is applied.
@@ -13,7 +13,7 @@ pub enum Waiter<T> {
     /// A client whose write exceeded the quota. It gets the error once the NOSPACE alarm is active.
     NoSpace(T),
     /// A keepalive waits for its lease's checkpoint to be cleared, then renews.
-    Renew(T, Who, i64),
+    Renew(T, Principal, i64),
     /// An internal proposal, which has no client.
     Internal(Internal),
 }
@@ -24,7 +24,7 @@ pub enum Internal {
     Publish,
     ClusterVersion,
     Revoke(i64),
-    Checkpoint,
+    LeaseCheckpoint,
     Compaction(i64),
     Alarm,
 }
@@ -58,10 +58,10 @@ impl<T> Pending<T> {
     }
 
     /// Returns the responder of proposal `id`, if a client waits for it.
-    pub fn ticket(&self, id: u64) -> Option<&T> {
+    pub fn responder(&self, id: u64) -> Option<&T> {
         match self.by_id.get(&id)? {
-            Waiter::Client(ticket) | Waiter::Physical(ticket) | Waiter::NoSpace(ticket) | Waiter::Renew(ticket, ..) => {
-                Some(ticket)
+            Waiter::Client(responder) | Waiter::Physical(responder) | Waiter::NoSpace(responder) | Waiter::Renew(responder, ..) => {
+                Some(responder)
             }
             Waiter::Internal(_) => None,
         }
@@ -77,15 +77,15 @@ impl<T> Pending<T> {
 
     /// Removes and returns the waiters whose deadline has passed.
     pub fn expire(&mut self, now_ms: u64) -> Vec<Waiter<T>> {
-        let mut over = Vec::new();
+        let mut expired = Vec::new();
         while let Some(&(deadline, id)) = self.deadlines.front() {
             if self.by_id.contains_key(&id) && deadline > now_ms {
                 break;
             }
             self.deadlines.pop_front();
-            over.extend(self.by_id.remove(&id));
+            expired.extend(self.by_id.remove(&id));
         }
-        over
+        expired
     }
 
     pub fn drain(&mut self) -> Vec<Waiter<T>> {
@@ -100,10 +100,10 @@ impl<T> Pending<T> {
 
 impl<T> Waiter<T> {
     /// Returns the client's responder, or `None` for an internal proposal.
-    pub fn ticket(self) -> Option<T> {
+    pub fn into_responder(self) -> Option<T> {
         match self {
-            Waiter::Client(ticket) | Waiter::Physical(ticket) | Waiter::NoSpace(ticket) | Waiter::Renew(ticket, ..) => {
-                Some(ticket)
+            Waiter::Client(responder) | Waiter::Physical(responder) | Waiter::NoSpace(responder) | Waiter::Renew(responder, ..) => {
+                Some(responder)
             }
             Waiter::Internal(_) => None,
         }
@@ -123,10 +123,10 @@ mod tests {
         pending.insert(1, Waiter::Client('a'), 10);
         pending.insert(2, Waiter::Client('b'), 20);
         pending.insert(3, Waiter::Client('c'), 30);
-        assert_eq!(pending.take(2).and_then(Waiter::ticket), Some('b'));
+        assert_eq!(pending.take(2).and_then(Waiter::into_responder), Some('b'));
         assert!(pending.expire(9).is_empty());
-        let over: Vec<_> = pending.expire(30).into_iter().filter_map(Waiter::ticket).collect();
-        assert_eq!(over, ['a', 'c']);
+        let expired: Vec<_> = pending.expire(30).into_iter().filter_map(Waiter::into_responder).collect();
+        assert_eq!(expired, ['a', 'c']);
         assert_eq!(pending.len(), 0);
     }
 }

@@ -8,29 +8,29 @@ use store::{Effect, Reply};
 
 impl<T> Member<T> {
     /// Completes pending proposal `id` with the result of applying it.
-    pub(super) fn settle(&mut self, id: u64, reply: Result<Reply, api::Error>) {
+    pub(super) fn complete_proposal(&mut self, id: u64, reply: Result<Reply, api::Error>) {
         let waiter = self.pending.take(id);
-        if reply == Err(api::Error::NoSpace) && !self.store.alarmed(pb::AlarmType::Nospace) {
-            return self.raise_nospace(waiter.and_then(Waiter::ticket));
+        if reply == Err(api::Error::NoSpace) && !self.store.has_alarm(pb::AlarmType::Nospace) {
+            return self.raise_nospace(waiter.and_then(Waiter::into_responder));
         }
         match waiter {
             None => {}
-            Some(Waiter::Client(ticket)) => self.answer(ticket, reply),
-            Some(Waiter::Physical(ticket)) => self.answer_physical(ticket, reply),
-            Some(Waiter::NoSpace(ticket)) => self.reply(ticket, Err(api::Error::NoSpace)),
-            Some(Waiter::Renew(ticket, who, lease)) => match reply {
+            Some(Waiter::Client(responder)) => self.respond(responder, reply),
+            Some(Waiter::Physical(responder)) => self.respond_physical(responder, reply),
+            Some(Waiter::NoSpace(responder)) => self.reply(responder, Err(api::Error::NoSpace)),
+            Some(Waiter::Renew(responder, principal, lease)) => match reply {
                 // Renew again, because leadership may have changed or the lease may have expired in the meantime.
-                Ok(_) => self.keep_alive(ticket, &who, lease),
-                Err(e) => self.reply(ticket, Err(e)),
+                Ok(_) => self.keep_alive(responder, &principal, lease),
+                Err(e) => self.reply(responder, Err(e)),
             },
-            Some(Waiter::Internal(what)) => self.settle_internal(what, &reply),
+            Some(Waiter::Internal(kind)) => self.complete_internal(kind, &reply),
         }
     }
 
     /// Raises the NOSPACE alarm for an entry that exceeded the quota at apply time, then fails its request. Entries replayed at startup raise no alarm, because any resulting alarm is already in the log.
-    fn raise_nospace(&mut self, ticket: Option<T>) {
-        match ticket {
-            Some(ticket) => self.refuse_for_space(ticket),
+    fn raise_nospace(&mut self, responder: Option<T>) {
+        match responder {
+            Some(responder) => self.reject_over_quota(responder),
             None if self.raft.leader() == 0 => {}
             None => {
                 self.log_quota_exceeded();
@@ -41,17 +41,17 @@ impl<T> Member<T> {
     }
 
     /// Responds to a physical Compact request once the deletions are durable, even if the result is `Compacted`.
-    fn answer_physical(&mut self, ticket: T, reply: Result<Reply, api::Error>) {
+    fn respond_physical(&mut self, responder: T, reply: Result<Reply, api::Error>) {
         match reply {
-            Ok(Reply::Compact { response, .. }) => self.await_compaction(ticket, Ok(response)),
+            Ok(Reply::Compact { response, .. }) => self.await_compaction(responder, Ok(response)),
             Err(api::Error::Compacted) if self.is_compacting() => {
-                self.await_compaction(ticket, Err(api::Error::Compacted));
+                self.await_compaction(responder, Err(api::Error::Compacted));
             }
-            other => self.answer(ticket, other),
+            other => self.respond(responder, other),
         }
     }
 
-    fn answer(&mut self, ticket: T, reply: Result<Reply, api::Error>) {
+    fn respond(&mut self, responder: T, reply: Result<Reply, api::Error>) {
         let result = match reply {
             Ok(Reply::Compact { response, .. }) => Ok(Response::Compact(response)),
             Ok(Reply::Put(r)) => Ok(Response::Put(r)),
@@ -88,12 +88,12 @@ impl<T> Member<T> {
             }
             Err(e) => Err(e),
         };
-        self.reply(ticket, result);
+        self.reply(responder, result);
     }
 
-    fn settle_internal(&mut self, what: Internal, reply: &Result<Reply, api::Error>) {
-        match what {
-            Internal::Publish => self.published(),
+    fn complete_internal(&mut self, kind: Internal, reply: &Result<Reply, api::Error>) {
+        match kind {
+            Internal::Publish => self.on_attributes_published(),
             Internal::Revoke(lease) => {
                 if let Err(error) = reply {
                     tracing::warn!(lease_id = format!("{lease:016x}"), %error, "failed to revoke lease");
@@ -114,11 +114,11 @@ impl<T> Member<T> {
                     tracing::info!(cluster_version = events::minor_text(version), "cluster version is updated");
                 }
             }
-            Internal::Checkpoint | Internal::Alarm => {}
+            Internal::LeaseCheckpoint | Internal::Alarm => {}
         }
     }
 
-    pub(super) fn follow(&mut self, effects: Vec<Effect>) -> Result<(), Fatal> {
+    pub(super) fn handle_effects(&mut self, effects: Vec<Effect>) -> Result<(), Fatal> {
         for effect in effects {
             match effect {
                 Effect::LeaseGranted { id, ttl } => self.lessor.grant(id, ttl, self.now_ms),
@@ -126,27 +126,27 @@ impl<T> Member<T> {
                 Effect::LeaseCheckpointed { id, remaining } => self.lessor.checkpointed(id, remaining),
                 Effect::AlarmsChanged => {}
                 Effect::TokenAssigned { user, token, auth_revision } => {
-                    self.tell_of_tokens(TokenChange::Assigned { user, token, auth_revision });
+                    self.emit_token_change(TokenChange::Assigned { user, token, auth_revision });
                 }
-                Effect::TokensOfUserDropped { user } => self.tell_of_tokens(TokenChange::OfUserDropped { user }),
-                Effect::TokensDropped => self.tell_of_tokens(TokenChange::AllDropped),
+                Effect::UserTokensInvalidated { user } => self.emit_token_change(TokenChange::UserInvalidated { user }),
+                Effect::AllTokensInvalidated => self.emit_token_change(TokenChange::AllInvalidated),
                 Effect::ClusterVersionChanged { from, to } => self.cluster_version_changed(from.as_deref(), &to),
-                Effect::EmptyEntry { term } => self.empty_entry(term),
+                Effect::EmptyEntry { term } => self.on_empty_entry(term),
             }
         }
         Ok(())
     }
 
-    fn tell_of_tokens(&mut self, change: TokenChange) {
+    fn emit_token_change(&mut self, change: TokenChange) {
         self.out.push(Output::Tokens(change));
     }
 
     /// Promotes the lessor, which restarts all lease timers, when the leader's first no-op entry is applied.
     ///
     /// Later empty entries of the same term must not restart them. A client could otherwise renew a lease whose revocation is already proposed, and lose it immediately.
-    fn empty_entry(&mut self, term: u64) {
-        self.follow_leadership();
-        if self.leads == Some(term) && !self.lessor.is_primary() {
+    fn on_empty_entry(&mut self, term: u64) {
+        self.update_leadership();
+        if self.leader_term == Some(term) && !self.lessor.is_primary() {
             self.lessor.promote(self.now_ms, self.config.tick_ms * self.config.election_ticks);
         }
     }
@@ -154,7 +154,7 @@ impl<T> Member<T> {
     pub(super) fn tick_autocompaction(&mut self) {
         let revision = self.applied.revision();
         let Some(compactor) = &mut self.compactor else { return };
-        if let Some(target) = compactor.poll(self.now_ms, revision, self.leads.is_some()) {
+        if let Some(target) = compactor.poll(self.now_ms, revision, self.leader_term.is_some()) {
             self.log_auto_compaction_started(target);
             let request = pb::CompactionRequest { revision: target, physical: false };
             self.propose_internal(Internal::Compaction(target), |q| q.compaction = Some(request));

@@ -1,7 +1,7 @@
 //! Expensive invariant checks, enabled by `ETCD_VERIFY` (etcd `server/verify`, `client/pkg/verify`). They run when a member starts and stops, and after etcdutl creates or modifies a data directory.
 
 use super::{Member, Output, boot};
-use crate::{Fatal, Layout, LogWriter};
+use crate::{Fatal, Layout, WalWriter};
 use disk::SharedDisk;
 use store::Store;
 use wal::Wal;
@@ -17,7 +17,7 @@ pub struct Verify {
 
 impl Verify {
     /// The environment variable that enables verification.
-    pub const VARIABLE: &str = "ETCD_VERIFY";
+    pub const ENV_VAR: &str = "ETCD_VERIFY";
 
     /// Parses a value of `ETCD_VERIFY`, ignoring case as Go etcd does. Returns `None` for an unknown value.
     pub fn parse(value: &str) -> Option<Verify> {
@@ -49,8 +49,8 @@ impl Verify {
     /// # Errors
     /// An invariant is violated, or a file cannot be read.
     pub fn directory(self, disk: &SharedDisk, layout: &Layout, options: store::Options) -> Result<(), Fatal> {
-        let there = |path| disk.exists(path).map_err(|e| Fatal::new(format!("{}: {e}", layout.db.display())));
-        if !self.any() || !there(&layout.db)? {
+        let exists = |path| disk.exists(path).map_err(|e| Fatal::new(format!("{}: {e}", layout.db.display())));
+        if !self.any() || !exists(&layout.db)? {
             return Ok(());
         }
         let store = Store::open(disk.clone(), &layout.db, options)?;
@@ -66,10 +66,10 @@ impl Verify {
 }
 
 /// Wraps a verification failure in an error with recovery instructions.
-fn failed(why: impl std::fmt::Display) -> Fatal {
+fn failed(reason: impl std::fmt::Display) -> Fatal {
     Fatal::new(format!(
-        "verification failed (enabled by {}): {why}. The files were not modified. Keep a copy for a bug report, then re-add this member with an empty data directory, or restore a backup",
-        Verify::VARIABLE
+        "verification failed (enabled by {}): {reason}. The files were not modified. Keep a copy for a bug report, then re-add this member with an empty data directory, or restore a backup",
+        Verify::ENV_VAR
     ))
 }
 
@@ -84,7 +84,7 @@ impl<T> Member<T> {
             return Ok(());
         }
         let (snapshot, index, last) =
-            (self.checkpointing.snapshot_index, self.store.consistent_index(), self.raft.last_index());
+            (self.flush.snapshot_index, self.store.consistent_index(), self.raft.last_index());
         if !(snapshot..=last).contains(&index) {
             return Err(failed(format!(
                 "invariant violated: consistent index {index} is not between snapshot index {snapshot} and last log index {last}"
@@ -97,14 +97,14 @@ impl<T> Member<T> {
     ///
     /// # Errors
     /// The disk failed, or an invariant is violated.
-    pub fn stop_and_verify(mut self, log: LogWriter, verify: Verify, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
+    pub fn stop_and_verify(mut self, wal: WalWriter, verify: Verify, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
         self.halt(into)?;
-        if !self.checkpoint_runs() {
+        if !self.is_flushing() {
             self.verify(verify)?;
             if verify.files {
                 self.store.verify_restart().map_err(failed)?;
             }
         }
-        log.close()
+        wal.close()
     }
 }

@@ -2,7 +2,7 @@
 
 use super::events::minor_text;
 use super::{Internal, Member, Output, request_timeout_ms};
-use crate::{Request, Response, Who};
+use crate::{Request, Response, Principal};
 use api::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use api::pb::{etcdserverpb as pb, membershippb};
 use api::version::{self, Version};
@@ -17,14 +17,14 @@ const FIRST_WITHOUT_V2: Version = Version { major: 3, minor: 6, patch: 0 };
 #[derive(Debug, Default)]
 pub struct Versions {
     pub(super) published: bool,
-    publish_ms: u64,
-    version_ms: u64,
+    next_publish_ms: u64,
+    next_version_check_ms: u64,
     /// Time of the next check for a finished downgrade.
-    downgrade_ms: u64,
+    next_downgrade_check_ms: u64,
     /// Whether the next set of peer versions should be checked for a finished downgrade.
-    downgrade_asked: bool,
+    downgrade_check_pending: bool,
     /// Earliest time to log again that the storage version cannot be downgraded.
-    note_ms: u64,
+    next_warning_ms: u64,
 }
 
 impl<T> Member<T> {
@@ -32,29 +32,29 @@ impl<T> Member<T> {
         if self.raft.leader() == 0 {
             return;
         }
-        if !self.versions.published && self.now_ms >= self.versions.publish_ms {
-            self.versions.publish_ms = self.now_ms + request_timeout_ms(&self.config);
+        if !self.versions.published && self.now_ms >= self.versions.next_publish_ms {
+            self.versions.next_publish_ms = self.now_ms + request_timeout_ms(&self.config);
             self.publish_attributes();
         }
-        if self.leads.is_some() && self.now_ms >= self.versions.version_ms {
-            self.versions.version_ms = self.now_ms + VERSION_INTERVAL_MS;
+        if self.leader_term.is_some() && self.now_ms >= self.versions.next_version_check_ms {
+            self.versions.next_version_check_ms = self.now_ms + VERSION_INTERVAL_MS;
             match self.has_peers() {
-                true => self.out.push(Output::AskVersions),
+                true => self.out.push(Output::FetchVersions),
                 false => self.decide_cluster_version(Some(own_version())),
             }
         }
-        self.look_for_the_end_of_a_downgrade();
-        self.follow_cluster_version();
+        self.monitor_downgrade();
+        self.monitor_storage_version();
     }
 
     /// Periodically fetches peer versions to detect a finished downgrade (etcd `monitorDowngrade`). A single-member cluster skips this, because its downgrade finishes only when the older binary takes over.
-    fn look_for_the_end_of_a_downgrade(&mut self) {
-        let every = self.config.choices.downgrade_check_ms;
-        let looks = every > 0 && self.leads.is_some() && self.has_peers() && self.lowered().is_some();
-        if looks && self.now_ms >= self.versions.downgrade_ms {
-            self.versions.downgrade_ms = self.now_ms + every;
-            self.versions.downgrade_asked = true;
-            self.out.push(Output::AskVersions);
+    fn monitor_downgrade(&mut self) {
+        let interval_ms = self.config.tuning.downgrade_check_ms;
+        let enabled = interval_ms > 0 && self.leader_term.is_some() && self.has_peers() && self.downgrade_target().is_some();
+        if enabled && self.now_ms >= self.versions.next_downgrade_check_ms {
+            self.versions.next_downgrade_check_ms = self.now_ms + interval_ms;
+            self.versions.downgrade_check_pending = true;
+            self.out.push(Output::FetchVersions);
         }
     }
 
@@ -69,7 +69,7 @@ impl<T> Member<T> {
         self.propose_internal(Internal::Publish, |q| q.cluster_member_attr_set = Some(request));
     }
 
-    pub(super) fn published(&mut self) {
+    pub(super) fn on_attributes_published(&mut self) {
         if !self.versions.published {
             self.versions.published = true;
             self.log_published();
@@ -80,21 +80,21 @@ impl<T> Member<T> {
     /// Handles the peers' server versions requested by [`Output::FetchVersions`]. A peer that did not respond maps to `None`.
     pub fn peer_versions(&mut self, versions: &BTreeMap<u64, Option<String>>) {
         let others = self.applied.members().into_iter().filter(|m| m.id != self.member_id);
-        let known = |id: u64| versions.get(&id)?.as_deref().and_then(Version::parse).map(minor);
+        let known = |id: u64| versions.get(&id)?.as_deref().and_then(Version::parse).map(without_patch);
         let all: Option<Vec<Version>> = others.map(|m| known(m.id)).collect();
         let all = all.map(|others| others.into_iter().chain([own_version()]).collect::<Vec<_>>());
-        if self.leads.is_none() {
+        if self.leader_term.is_none() {
             return;
         }
         self.decide_cluster_version(all.iter().flatten().copied().min());
-        if std::mem::take(&mut self.versions.downgrade_asked) {
+        if std::mem::take(&mut self.versions.downgrade_check_pending) {
             self.end_downgrade(&all.unwrap_or_default());
         }
     }
 
     /// Ends the downgrade if every member runs the target version (etcd `CancelDowngradeIfNeeded`).
     fn end_downgrade(&mut self, versions: &[Version]) {
-        let Some(target) = self.lowered() else { return };
+        let Some(target) = self.downgrade_target() else { return };
         if !versions.is_empty() && versions.iter().all(|version| *version == target) {
             tracing::info!(cluster_version = %target, "the cluster has been downgraded");
             let request = membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
@@ -103,9 +103,9 @@ impl<T> Member<T> {
     }
 
     /// Returns the target version if a downgrade is in progress.
-    fn lowered(&self) -> Option<Version> {
+    fn downgrade_target(&self) -> Option<Version> {
         let downgrade = self.applied.downgrade();
-        Version::parse(&downgrade.target_version).filter(|_| downgrade.enabled).map(minor)
+        Version::parse(&downgrade.target_version).filter(|_| downgrade.enabled).map(without_patch)
     }
 
     /// Proposes a new cluster version if needed (etcd `decideClusterVersion`). `lowest` is the lowest member version, or `None` if any is unknown.
@@ -113,10 +113,10 @@ impl<T> Member<T> {
     /// A new cluster starts at `lowest`, or else at the minimum supported version. After that, the version changes only when all member versions are known, and decreases only during a downgrade.
     fn decide_cluster_version(&mut self, lowest: Option<Version>) {
         let current = self.applied.cluster_version().and_then(Version::parse);
-        let target = match (current, lowest, self.lowered()) {
+        let target = match (current, lowest, self.downgrade_target()) {
             (None, lowest, _) => lowest.or_else(|| Version::parse(version::MIN_CLUSTER)),
-            (Some(current), Some(lowest), Some(lowered)) => {
-                Some(lowered).filter(|lowered| follows(*lowered, current) && follows(*lowered, lowest))
+            (Some(current), Some(lowest), Some(downgrade_target)) => {
+                Some(downgrade_target).filter(|downgrade_target| is_valid_downgrade(*downgrade_target, current) && is_valid_downgrade(*downgrade_target, lowest))
             }
             (Some(current), Some(lowest), None) => Some(lowest).filter(|lowest| *lowest > current),
             (Some(_), None, _) => None,
@@ -135,29 +135,29 @@ impl<T> Member<T> {
     }
 
     /// Updates the storage version to match the cluster version, and publishes the change. It is never lowered to a version that cannot read the WAL entries after the last raft snapshot.
-    fn follow_cluster_version(&mut self) {
+    fn monitor_storage_version(&mut self) {
         let lowest = Version::parse(version::MIN_CLUSTER);
         let cluster = self.applied.cluster_version().and_then(Version::parse);
         // The minimum version means that the cluster version is not decided yet. The next tick checks again.
-        let Some(cluster) = cluster.filter(|cluster| Some(*cluster) != lowest && !self.store.is_half_way()) else {
+        let Some(cluster) = cluster.filter(|cluster| Some(*cluster) != lowest && !self.store.has_partial_apply()) else {
             return;
         };
-        if self.follow_schema(cluster) {
+        if self.update_storage_version(cluster) {
             self.publish();
         }
     }
 
     /// Sets the storage version for cluster version `cluster`, if the WAL allows it. Returns whether it changed.
-    fn follow_schema(&mut self, cluster: Version) -> bool {
+    fn update_storage_version(&mut self, cluster: Version) -> bool {
         let target = storage_version(cluster);
         let current = self.store.storage_version().map(str::to_owned);
         if current == target {
             return false;
         }
-        let lowers = current.and_then(|current| Version::parse(&current)).is_some_and(|current| cluster < current);
-        let needed = if lowers { self.oldest_reader_of_log() } else { cluster };
+        let is_downgrade = current.and_then(|current| Version::parse(&current)).is_some_and(|current| cluster < current);
+        let needed = if is_downgrade { self.min_wal_version() } else { cluster };
         if needed > cluster {
-            self.note_schema_held(cluster, needed);
+            self.log_downgrade_blocked(cluster, needed);
             return false;
         }
         self.store.set_storage_version(target.as_deref());
@@ -165,9 +165,9 @@ impl<T> Member<T> {
         true
     }
 
-    fn note_schema_held(&mut self, cluster: Version, needed: Version) {
-        if self.now_ms >= self.versions.note_ms {
-            self.versions.note_ms = self.now_ms + VERSION_INTERVAL_MS;
+    fn log_downgrade_blocked(&mut self, cluster: Version, needed: Version) {
+        if self.now_ms >= self.versions.next_warning_ms {
+            self.versions.next_warning_ms = self.now_ms + VERSION_INTERVAL_MS;
             let error = format!(
                 "cannot downgrade storage, WAL contains newer entries (version {needed}); retrying after the next snapshot"
             );
@@ -176,90 +176,90 @@ impl<T> Member<T> {
     }
 
     /// Returns the oldest etcd version that can replay the entries after the newest raft snapshot. If some are no longer in memory, conservatively returns the current version until the next snapshot covers them.
-    fn oldest_reader_of_log(&self) -> Version {
-        let (storage, from) = (self.raft.storage(), self.checkpointing.snapshot_index + 1);
+    fn min_wal_version(&self) -> Version {
+        let (storage, from) = (self.raft.storage(), self.flush.snapshot_index + 1);
         if storage.first_index() > from {
             return own_version();
         }
         let entries = storage.entries(from, storage.last_index() + 1, u64::MAX);
         let oldest = Version { major: 3, minor: 5, patch: 0 };
-        entries.iter().map(|entry| store::oldest_reader(entry).unwrap_or_else(own_version)).fold(oldest, Version::max)
+        entries.iter().map(|entry| store::min_etcd_version(entry).unwrap_or_else(own_version)).fold(oldest, Version::max)
     }
 
     pub(super) fn cluster_version_changed(&mut self, from: Option<&str>, to: &str) {
         if let Some(cluster) = Version::parse(to) {
             self.log_cluster_version(from.and_then(Version::parse), cluster);
-            self.follow_schema(cluster);
+            self.update_storage_version(cluster);
         }
         let Some((from, to)) = from.and_then(Version::parse).zip(Version::parse(to)) else { return };
         if to < from {
             // The older binary starts from the newest `.snap` file, so that file must contain the downgraded version.
-            self.checkpointing.force_snapshot = true;
+            self.flush.force_snapshot = true;
             tracing::info!(prev_cluster_version = %from, new_cluster_version = %to, "Cluster version downgrade detected, forcing snapshot");
         }
-        self.leave_v2_behind(to);
+        self.snapshot_v2_entries(to);
     }
 
     /// Forces a raft snapshot that covers any v2-format entries, once the cluster version is 3.6 or later. They are then neither replayed nor sent to peers. Members running 3.5 write such entries, and Go etcd 3.7 panics on them.
-    pub(super) fn leave_v2_behind(&mut self, cluster: Version) {
+    pub(super) fn snapshot_v2_entries(&mut self, cluster: Version) {
         if cluster < FIRST_WITHOUT_V2 {
             return;
         }
         let storage = self.raft.storage();
         let entries = storage.entries(storage.first_index(), storage.last_index() + 1, u64::MAX);
         if let Some(last) = entries.iter().rfind(|entry| store::is_v2(entry)) {
-            self.checkpointing.force_snapshot = true;
-            self.checkpointing.last_v2 = last.index;
+            self.flush.force_snapshot = true;
+            self.flush.last_v2 = last.index;
             self.out.push(Output::Note(format!("raft log has v2 entries from etcd 3.5 up to index {}; forcing a snapshot", last.index)));
         }
     }
 
     pub(super) fn downgrade(
         &mut self,
-        ticket: T,
-        who: &Who,
+        responder: T,
+        principal: &Principal,
         request: pb::DowngradeRequest,
     ) -> Result<(), (T, api::Error)> {
         match DowngradeAction::try_from(request.action) {
-            Err(_) => Err((ticket, api::Error::Other("etcdserver: unknown method".into()))),
-            Ok(DowngradeAction::Cancel) => self.set_downgrade(ticket, who, false, String::new()),
+            Err(_) => Err((responder, api::Error::Other("etcdserver: unknown method".into()))),
+            Ok(DowngradeAction::Cancel) => self.set_downgrade(responder, principal, false, String::new()),
             Ok(_) if failpoint::mutant!("downgradeJudgedAtOnce") => {
-                self.judge_downgrade(ticket, who, &request);
+                self.process_downgrade(responder, principal, &request);
                 Ok(())
             }
             // Use a linearizable read, so that a downgrade enabled through another member is visible (etcd `LinearizableReadNotify`).
             Ok(DowngradeAction::Validate | DowngradeAction::Enable) => {
-                self.read(ticket, who, Request::Downgrade(request))
+                self.read(responder, principal, Request::Downgrade(request))
             }
         }
     }
 
     /// Validates or enables a downgrade. The caller must have completed a linearizable read.
-    pub(super) fn judge_downgrade(&mut self, ticket: T, who: &Who, request: &pb::DowngradeRequest) {
+    pub(super) fn process_downgrade(&mut self, responder: T, principal: &Principal, request: &pb::DowngradeRequest) {
         let outcome = match self.check_downgrade(&request.version) {
             Err(e) => {
                 if request.action() == DowngradeAction::Enable {
                     tracing::warn!(error = %e, "reject downgrade request");
                 }
-                Err((ticket, e))
+                Err((responder, e))
             }
             Ok(target) if request.action() == DowngradeAction::Enable => {
-                self.set_downgrade(ticket, who, true, target.to_string())
+                self.set_downgrade(responder, principal, true, target.to_string())
             }
             Ok(_) => {
                 let response = self.downgrade_response();
-                self.reply(ticket, Ok(Response::Downgrade(response)));
+                self.reply(responder, Ok(Response::Downgrade(response)));
                 Ok(())
             }
         };
-        if let Err((ticket, e)) = outcome {
-            self.reply(ticket, Err(e));
+        if let Err((responder, e)) = outcome {
+            self.reply(responder, Err(e));
         }
     }
 
-    fn set_downgrade(&mut self, ticket: T, who: &Who, enabled: bool, ver: String) -> Result<(), (T, api::Error)> {
+    fn set_downgrade(&mut self, responder: T, principal: &Principal, enabled: bool, ver: String) -> Result<(), (T, api::Error)> {
         let request = membershippb::DowngradeInfoSetRequest { enabled, ver };
-        self.propose(ticket, who, |q| q.downgrade_info_set = Some(request))
+        self.propose(responder, principal, |q| q.downgrade_info_set = Some(request))
     }
 
     pub(super) fn downgrade_response(&self) -> pb::DowngradeResponse {
@@ -289,12 +289,12 @@ fn own_version() -> Version {
 }
 
 /// Returns whether the downgrade target is exactly one minor version below `from`.
-fn follows(lowered: Version, from: Version) -> bool {
-    lowered.major == from.major && lowered.minor + 1 == from.minor
+fn is_valid_downgrade(downgrade_target: Version, from: Version) -> bool {
+    downgrade_target.major == from.major && downgrade_target.minor + 1 == from.minor
 }
 
 /// Clears the patch level, which cluster versions ignore.
-fn minor(version: Version) -> Version {
+fn without_patch(version: Version) -> Version {
     Version { patch: 0, ..version }
 }
 

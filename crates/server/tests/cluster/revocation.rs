@@ -1,11 +1,11 @@
 //! Tests that revoking access takes effect, whether a member learns of it from the raft log or from a database snapshot.
 
-use crate::world::*;
+use crate::harness::*;
 use api::Error;
 use api::pb::authpb::{Permission, permission::Type};
 use api::pb::etcdserverpb as pb;
 use server::access::{Client, User};
-use server::{Request, WatchAccess, Who};
+use server::{Request, WatchAccess, Principal};
 use std::sync::Arc;
 use store::watch::{Config, Effect, Hub, Input, StreamId};
 
@@ -55,26 +55,26 @@ fn revoke_key(role: &str, key: &'static str) -> Request {
 const ENABLE: Request = Request::AuthEnable(pb::AuthEnableRequest {});
 const DISABLE: Request = Request::AuthDisable(pb::AuthDisableRequest {});
 
-fn apply(world: &mut World, leader: u64, requests: impl IntoIterator<Item = Request>) {
+fn apply(cluster: &mut Cluster, leader: u64, requests: impl IntoIterator<Item = Request>) {
     for request in requests {
-        let outcome = world.answer(leader, request.clone());
+        let outcome = cluster.call(leader, request.clone());
         assert!(outcome.is_ok(), "{request:?}: {outcome:?}");
     }
 }
 
 /// Enables authentication. User `alice` has role `r`, which may read the keys `a` and `b`.
-fn set_up(world: &mut World, leader: u64) {
+fn set_up(cluster: &mut Cluster, leader: u64) {
     let users = [add_user("root", HASH), grant_role("root", "root"), add_user("alice", HASH)];
     let role = [add_role("r"), grant_key("r", "a"), grant_key("r", "b"), grant_role("alice", "r")];
-    apply(world, leader, users.into_iter().chain(role).chain([ENABLE]));
+    apply(cluster, leader, users.into_iter().chain(role).chain([ENABLE]));
 }
 
-fn client(name: &str, revision: Option<u64>, login_revision: Option<u64>) -> Who {
-    Who::Client(Arc::new(Client { user: Ok(User { name: name.into(), revision, login_revision }), token: None }))
+fn client(name: &str, revision: Option<u64>, login_revision: Option<u64>) -> Principal {
+    Principal::Client(Arc::new(Client { user: Ok(User { name: name.into(), revision, login_revision }), token: None }))
 }
 
 #[test]
-fn a_database_snapshot_revokes_the_tokens_that_the_skipped_entries_would_have() {
+fn db_snapshot_revokes_same_tokens_as_skipped_entries() {
     let unrelated = vec![add_user("bob", HASH), add_role("s"), grant_key("s", "c"), grant_role("bob", "s")];
     // The skipped entries, and whether the simple tokens of alice and root remain valid.
     let cases = [
@@ -90,56 +90,56 @@ fn a_database_snapshot_revokes_the_tokens_that_the_skipped_entries_would_have() 
         ([unrelated, vec![DISABLE, ENABLE]].concat(), [false, false]),
     ];
     for (skipped, expected) in cases {
-        let mut world = World::keeping(10, &[1, 2, 3]);
-        let leader = world.leader();
-        let late = if leader == 1 { 2 } else { 1 };
-        set_up(&mut world, leader);
-        world.pass(200);
-        let login = world.node(late).member.applied().auth().revision();
-        world.cut.insert(late);
-        apply(&mut world, leader, skipped.clone());
+        let mut cluster = Cluster::with_catchup_entries(10, &[1, 2, 3]);
+        let leader = cluster.leader();
+        let lagging = if leader == 1 { 2 } else { 1 };
+        set_up(&mut cluster, leader);
+        cluster.advance(200);
+        let login = cluster.node(lagging).member.applied().auth().revision();
+        cluster.isolated.insert(lagging);
+        apply(&mut cluster, leader, skipped.clone());
         for n in 0..250 {
-            world.put(leader, &format!("k{n}"));
+            cluster.put(leader, &format!("k{n}"));
         }
-        world.pass(200);
-        world.cut.clear();
+        cluster.advance(200);
+        cluster.isolated.clear();
         for _ in 0..5 {
-            world.pass(1000);
-            world.run_jobs();
+            cluster.advance(1000);
+            cluster.run_jobs();
         }
-        assert_eq!((world.snapshots, world.hashes().len()), (1, 1));
-        let dropped = world.tokens_dropped.contains(&late);
-        let auth = world.node(late).member.applied().auth();
+        assert_eq!((cluster.snapshots, cluster.hashes().len()), (1, 1));
+        let dropped = cluster.tokens_dropped.contains(&lagging);
+        let auth = cluster.node(lagging).member.applied().auth();
         let valid = ["alice", "root"].map(|name| !dropped && client(name, None, Some(login)).claim(auth).is_ok());
         assert_eq!(valid, expected, "{skipped:?}");
     }
 }
 
 #[test]
-fn a_jwt_loses_administrative_access_with_its_password_but_not_with_unrelated_changes() {
-    let mut world = World::new(&[1]);
-    let leader = world.leader();
-    set_up(&mut world, leader);
-    let revision = Some(world.node(leader).member.applied().auth().revision());
-    let call = |world: &mut World, name: &str, request: Request| {
-        let ticket = world.ask_as(leader, &client(name, revision, revision), request);
-        world.answers.remove(&ticket).unwrap().map(drop)
+fn jwt_admin_access_ends_on_password_change_but_survives_unrelated_changes() {
+    let mut cluster = Cluster::new(&[1]);
+    let leader = cluster.leader();
+    set_up(&mut cluster, leader);
+    let revision = Some(cluster.node(leader).member.applied().auth().revision());
+    let call = |cluster: &mut Cluster, name: &str, request: Request| {
+        let request_id = cluster.submit_as(leader, &client(name, revision, revision), request);
+        cluster.responses.remove(&request_id).unwrap().map(drop)
     };
     let grant = || Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 0 });
-    assert_eq!(call(&mut world, "root", add_role("one")), Ok(()));
-    assert_eq!(call(&mut world, "alice", grant()), Ok(()));
-    assert_eq!(call(&mut world, "root", delete_user("alice")), Ok(()));
-    assert_eq!(call(&mut world, "alice", grant()), Err(Error::AuthOldRevision));
-    apply(&mut world, leader, [change_password("root")]);
-    assert_eq!(call(&mut world, "root", add_role("two")), Err(Error::AuthOldRevision));
+    assert_eq!(call(&mut cluster, "root", add_role("one")), Ok(()));
+    assert_eq!(call(&mut cluster, "alice", grant()), Ok(()));
+    assert_eq!(call(&mut cluster, "root", delete_user("alice")), Ok(()));
+    assert_eq!(call(&mut cluster, "alice", grant()), Err(Error::AuthOldRevision));
+    apply(&mut cluster, leader, [change_password("root")]);
+    assert_eq!(call(&mut cluster, "root", add_role("two")), Err(Error::AuthOldRevision));
 }
 
 /// Opens a stream as `principal` that watches the keys `a` (ID 0) and `b` (ID 1), applies `changes`, and returns the canceled watchers or the error that ended the stream.
-fn watch_through(who: impl Fn(u64) -> Who, before: &[Request], changes: &[Request]) -> Result<Vec<i64>, Error> {
-    let mut world = World::new(&[1]);
-    let leader = world.leader();
-    set_up(&mut world, leader);
-    apply(&mut world, leader, before.to_vec());
+fn watch_through(principal: impl Fn(u64) -> Principal, before: &[Request], changes: &[Request]) -> Result<Vec<i64>, Error> {
+    let mut cluster = Cluster::new(&[1]);
+    let leader = cluster.leader();
+    set_up(&mut cluster, leader);
+    apply(&mut cluster, leader, before.to_vec());
     let mut hub = Hub::new(Config {
         member_id: 1,
         cluster_id: 1,
@@ -150,20 +150,20 @@ fn watch_through(who: impl Fn(u64) -> Who, before: &[Request], changes: &[Reques
         outbox_max: 16,
     });
     let (mut access, stream, mut out) = (WatchAccess::default(), StreamId(1), Vec::new());
-    let auth = world.node(leader).member.applied().auth();
+    let auth = cluster.node(leader).member.applied().auth();
     hub.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut out);
     access.review(auth, &mut hub, &mut out);
-    access.permitted(stream, &who(auth.revision()));
+    access.permitted(stream, &principal(auth.revision()));
     for key in ["a", "b"] {
         let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
         let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
         hub.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut out);
     }
     out.clear();
-    apply(&mut world, leader, changes.to_vec());
-    if let Some((_, why)) = access.review(world.node(leader).member.applied().auth(), &mut hub, &mut out).pop() {
+    apply(&mut cluster, leader, changes.to_vec());
+    if let Some((_, reason)) = access.review(cluster.node(leader).member.applied().auth(), &mut hub, &mut out).pop() {
         assert_eq!(hub.counts().watchers, 0);
-        return Err(why);
+        return Err(reason);
     }
     assert_eq!(hub.counts().watchers + out.len(), 2);
     let canceled = out.into_iter().map(|effect| match effect {
@@ -196,5 +196,5 @@ fn watches_end_exactly_when_their_access_is_revoked() {
         assert_eq!(watch_through(|now| client("alice", Some(now), Some(now)), &[], &changes), token, "{changes:?}");
         assert_eq!(watch_through(|_| client("alice", None, None), &[], &changes), certificate, "{changes:?}");
     }
-    assert_eq!(watch_through(|_| Who::Stranger, &[DISABLE], &[ENABLE]), Err(Error::UserEmpty));
+    assert_eq!(watch_through(|_| Principal::Anonymous, &[DISABLE], &[ENABLE]), Err(Error::UserEmpty));
 }

@@ -1,7 +1,7 @@
 //! Command-line interface of the simulator. See [`USAGE`] for the modes and flags.
 
-use sim::cluster::Story;
-use sim::lanes;
+use sim::cluster::Repro;
+use sim::parallel;
 use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -37,11 +37,11 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
   --keep-going       continue after a seed fails";
 
 /// Default time limit for shrinking a failing run to a smaller reproducer.
-const SHORTEN: Duration = Duration::from_secs(60);
+const SHRINK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of final trace lines to print for a reproducer.
-const LAST: usize = 60;
+const TAIL_LINES: usize = 60;
 /// Every Nth cluster seed is run twice to check determinism.
-const TWICE: u64 = 20;
+const RERUN_EVERY: u64 = 20;
 
 struct Args {
     seeds: std::ops::Range<u64>,
@@ -59,13 +59,13 @@ struct Args {
     verbose: bool,
     keep_going: bool,
     users: bool,
-    shorten: Option<Duration>,
-    story: Option<Story>,
+    shrink_timeout: Option<Duration>,
+    repro: Option<Repro>,
 }
 
 impl Args {
     /// Returns whether the mutant or scenario `name` passes the `--only` filter.
-    fn chooses(&self, name: &str) -> bool {
+    fn is_selected(&self, name: &str) -> bool {
         self.only.as_deref().is_none_or(|only| only == name)
     }
 }
@@ -82,10 +82,10 @@ fn main() -> ExitCode {
         Args { crash_at: Some((at, mode)), .. } => replay(&args, at, mode),
         Args { sweep: true, .. } => sweep(&args),
         Args { mutants: true, .. } => mutants(&args),
-        Args { scenarios: true, .. } => scenarios(&args),
-        Args { story: Some(ref story), .. } => tell(story, args.verbose),
-        Args { cluster: true, .. } => clusters(&args),
-        _ => seeds(&args),
+        Args { scenarios: true, .. } => run_scenarios(&args),
+        Args { repro: Some(ref repro), .. } => run_repro(repro, args.verbose),
+        Args { cluster: true, .. } => run_clusters(&args),
+        _ => run_seeds(&args),
     };
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -93,19 +93,19 @@ fn main() -> ExitCode {
 /// Runs seeds in parallel until the time limit and returns the number of failures.
 ///
 /// `on_result` receives the results in seed order and returns whether the seed passed. Stops at the first failure unless `--keep-going` is set.
-fn each_seed<T: Send>(args: &Args, run: impl Fn(u64) -> T + Sync, mut take: impl FnMut(u64, T) -> bool) -> u64 {
+fn for_each_seed<T: Send>(args: &Args, run: impl Fn(u64) -> T + Sync, mut on_result: impl FnMut(u64, T) -> bool) -> u64 {
     let (started, mut failed) = (Instant::now(), 0);
     let seeds = args.seeds.clone().filter(|seed| !args.users || sim::cluster::has_users(*seed));
     let seeds = seeds.take_while(|_| started.elapsed() < args.limit);
-    lanes::in_order(args.jobs, seeds, run, |seed, result| {
-        let passed = take(seed, result);
+    parallel::for_each_ordered(args.jobs, seeds, run, |seed, result| {
+        let passed = on_result(seed, result);
         failed += u64::from(!passed);
         if passed || args.keep_going { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     failed
 }
 
-fn seeds(args: &Args) -> u64 {
+fn run_seeds(args: &Args) -> u64 {
     let steps = args.steps.unwrap_or(400);
     let run = |seed| match (sim::world::run(seed, steps, args.verbose), sim::world::run(seed, steps, false)) {
         (Ok(a), Ok(b)) if a == b => Ok(a),
@@ -114,15 +114,15 @@ fn seeds(args: &Args) -> u64 {
         (Err(e), _) | (_, Err(e)) => Err(e),
     };
     let (mut done, mut total) = (0, sim::world::Report::default());
-    let failed = each_seed(args, run, |seed, result| {
+    let failed = for_each_seed(args, run, |seed, result| {
         match &result {
             Ok(report) => {
                 done += 1;
                 total.add(report);
             }
-            Err(why) => {
-                let again = format!("--seeds {seed}..{} --steps {steps}", seed + 1);
-                tell_failure(&format!("seed {seed}"), why, &again);
+            Err(error) => {
+                let replay_args = format!("--seeds {seed}..{} --steps {steps}", seed + 1);
+                report_failure(&format!("seed {seed}"), error, &replay_args);
             }
         }
         result.is_ok()
@@ -140,18 +140,18 @@ fn mutants(_: &Args) -> u64 {
 
 /// Returns the first seed that detects the mutant `name`, and the error it reports. Scenarios are not used, because they are tailored to known bugs.
 #[cfg(feature = "mutants")]
-fn notice(args: &Args, name: &'static str) -> Option<(String, String)> {
+fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
     // The active mutant is thread-local, so each worker must enable it.
     let on = || failpoint::mutant::switch_to(Some(name)).expect("the name comes from MUTANTS");
-    let (seed, why) = lanes::find_map(args.jobs, args.seeds.clone(), |seed| {
+    let (seed, error) = parallel::find_map(args.jobs, args.seeds.clone(), |seed| {
         on();
         sim::cluster::run(seed, args.verbose).err()
     })?;
     on();
-    let short = shorten(Story::of(seed), args.shorten.unwrap_or_default());
+    let shrunk = shrink(Repro::from_seed(seed), args.shrink_timeout.unwrap_or_default());
     failpoint::mutant::switch_to(None).expect("disabling mutants cannot fail");
-    let lines = short.map(|s| format!(", {} events, {} after shrinking", s.lines.0, s.lines.1));
-    Some((format!("seed {seed}{}", lines.unwrap_or_default()), why))
+    let lines = shrunk.map(|s| format!(", {} events, {} after shrinking", s.lines.0, s.lines.1));
+    Some((format!("seed {seed}{}", lines.unwrap_or_default()), error))
 }
 
 /// Prints the first seed that detects each mutant, and returns the number of undetected mutants.
@@ -159,14 +159,14 @@ fn notice(args: &Args, name: &'static str) -> Option<(String, String)> {
 fn mutants(args: &Args) -> u64 {
     // Mutants are expected to cause panics. Silence them, because each is reported as the seed's error.
     std::panic::set_hook(Box::new(|_| ()));
-    let chosen: Vec<_> = failpoint::mutant::MUTANTS.iter().filter(|(name, _)| args.chooses(name)).collect();
+    let chosen: Vec<_> = failpoint::mutant::MUTANTS.iter().filter(|(name, _)| args.is_selected(name)).collect();
     let mut missed = u64::from(chosen.is_empty());
-    for (name, what) in chosen {
-        match notice(args, name) {
-            Some((by, why)) => println!("| `{name}` | {what} | {by} | {:.120} |", why.replace('|', "/")),
+    for (name, description) in chosen {
+        match detect_mutant(args, name) {
+            Some((by, error)) => println!("| `{name}` | {description} | {by} | {:.120} |", error.replace('|', "/")),
             None => {
                 missed += 1;
-                println!("| `{name}` | {what} | not detected in {} seeds | |", args.seeds.end - args.seeds.start);
+                println!("| `{name}` | {description} | not detected in {} seeds | |", args.seeds.end - args.seeds.start);
             }
         }
     }
@@ -174,30 +174,30 @@ fn mutants(args: &Args) -> u64 {
 }
 
 /// Runs the selected scenarios and returns the number of failures. A scenario also fails if its trigger condition never occurs.
-fn scenarios(args: &Args) -> u64 {
-    let chosen: Vec<_> = sim::cluster::SCENARIOS.iter().filter(|scenario| args.chooses(scenario.name)).collect();
+fn run_scenarios(args: &Args) -> u64 {
+    let chosen: Vec<_> = sim::cluster::SCENARIOS.iter().filter(|scenario| args.is_selected(scenario.name)).collect();
     let mut failed = u64::from(chosen.is_empty());
     for scenario in chosen {
-        let mut happened = 0;
-        lanes::in_order(
+        let mut triggered = 0;
+        parallel::for_each_ordered(
             args.jobs,
             args.seeds.clone(),
             |seed| scenario.run(seed, args.verbose),
             |seed, result| {
                 match result {
-                    Ok(times) => happened += times,
-                    Err(why) => {
+                    Ok(times) => triggered += times,
+                    Err(error) => {
                         failed += 1;
-                        let again = format!("--scenarios --only {} --seeds {seed}", scenario.name);
-                        tell_failure(&format!("{}, seed {seed}", scenario.name), &why, &again);
-                        shorten(Story::of_scenario(scenario, seed), args.shorten.unwrap_or(SHORTEN));
+                        let replay_args = format!("--scenarios --only {} --seeds {seed}", scenario.name);
+                        report_failure(&format!("{}, seed {seed}", scenario.name), &error, &replay_args);
+                        shrink(Repro::from_scenario(scenario, seed), args.shrink_timeout.unwrap_or(SHRINK_TIMEOUT));
                     }
                 }
                 ControlFlow::Continue(())
             },
         );
-        println!("| `{}` | {} | {happened} |", scenario.name, scenario.bug);
-        if happened == 0 {
+        println!("| `{}` | {} | {triggered} |", scenario.name, scenario.bug);
+        if triggered == 0 {
             failed += 1;
             eprintln!("{}: the scenario's trigger condition never occurred", scenario.name);
         }
@@ -205,22 +205,22 @@ fn scenarios(args: &Args) -> u64 {
     failed
 }
 
-fn clusters(args: &Args) -> u64 {
+fn run_clusters(args: &Args) -> u64 {
     let run = |seed| {
         let first = sim::cluster::run(seed, args.verbose);
         // Check determinism: a second run of the same seed must give the same result.
-        match (seed % TWICE == 0).then(|| sim::cluster::run(seed, false)) {
+        match (seed % RERUN_EVERY == 0).then(|| sim::cluster::run(seed, false)) {
             Some(second) if second != first => Err(format!("runs differ: {first:?} and {second:?}")),
             _ => first,
         }
     };
     let mut totals = sim::cluster::Totals::default();
-    let failed = each_seed(args, run, |seed, result| {
+    let failed = for_each_seed(args, run, |seed, result| {
         match &result {
             Ok(report) => totals.add(report),
-            Err(why) => {
-                tell_failure(&format!("seed {seed}"), why, &format!("--cluster --seeds {seed}..{}", seed + 1));
-                shorten(Story::of(seed), args.shorten.unwrap_or(SHORTEN));
+            Err(error) => {
+                report_failure(&format!("seed {seed}"), error, &format!("--cluster --seeds {seed}..{}", seed + 1));
+                shrink(Repro::from_seed(seed), args.shrink_timeout.unwrap_or(SHRINK_TIMEOUT));
             }
         }
         result.is_ok()
@@ -231,16 +231,16 @@ fn clusters(args: &Args) -> u64 {
 }
 
 /// Prints a failure, the command that replays it, and the git commit.
-fn tell_failure(what: &str, why: &str, again: &str) {
-    eprintln!("{what} failed: {why}");
-    eprintln!("replay: cargo run -p sim --bin sim -- {again} --verbose");
+fn report_failure(description: &str, error: &str, replay_args: &str) {
+    eprintln!("{description} failed: {error}");
+    eprintln!("replay: cargo run -p sim --bin sim -- {replay_args} --verbose");
     eprintln!("commit: {}", commit());
 }
 
 /// Returns the git commit of the working directory, noting any uncommitted changes.
 fn commit() -> String {
-    let git = |words: &[&str]| {
-        let output = std::process::Command::new("git").args(words).output().ok().filter(|o| o.status.success())?;
+    let git = |args: &[&str]| {
+        let output = std::process::Command::new("git").args(args).output().ok().filter(|o| o.status.success())?;
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let changed = git(&["status", "--porcelain"]).is_some_and(|status| !status.is_empty());
@@ -249,41 +249,41 @@ fn commit() -> String {
 }
 
 /// Shrinks a failing run for up to `timeout` and prints the smallest reproducer found.
-fn shorten(story: Story, patience: Duration) -> Option<sim::cluster::Shortened> {
-    if patience.is_zero() {
+fn shrink(repro: Repro, timeout: Duration) -> Option<sim::cluster::Shrunk> {
+    if timeout.is_zero() {
         return None;
     }
     // Silence panics, which would otherwise be printed for every failing attempt.
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| ()));
     let started = Instant::now();
-    let short = sim::cluster::shorten(story, LAST, || started.elapsed() >= patience);
+    let shrunk = sim::cluster::shrink(repro, TAIL_LINES, || started.elapsed() >= timeout);
     std::panic::set_hook(hook);
-    let short = short?;
+    let shrunk = shrunk?;
     eprintln!("last events of the smallest reproducer:");
-    short.last.iter().for_each(|line| eprintln!("{line}"));
+    shrunk.last.iter().for_each(|line| eprintln!("{line}"));
     let seconds = |us: u64| us as f64 / 1e6;
     eprintln!(
         "{}\n{} events instead of {}, {:.1} simulated seconds instead of {:.1}\nreplay: cargo run -p sim --bin sim -- --story '{}' \
          --verbose",
-        short.why,
-        short.lines.1,
-        short.lines.0,
-        seconds(short.us.1),
-        seconds(short.us.0),
-        short.story
+        shrunk.error,
+        shrunk.lines.1,
+        shrunk.lines.0,
+        seconds(shrunk.duration_us.1),
+        seconds(shrunk.duration_us.0),
+        shrunk.repro
     );
-    Some(short)
+    Some(shrunk)
 }
 
-fn tell(story: &Story, verbose: bool) -> u64 {
-    match story.run(verbose) {
+fn run_repro(repro: &Repro, verbose: bool) -> u64 {
+    match repro.run(verbose) {
         Ok(report) => {
             println!("passed: {report:?}");
             0
         }
-        Err(why) => {
-            eprintln!("the reproducer failed: {why}");
+        Err(error) => {
+            eprintln!("the reproducer failed: {error}");
             1
         }
     }
@@ -291,24 +291,24 @@ fn tell(story: &Story, verbose: bool) -> u64 {
 
 fn sweep(args: &Args) -> u64 {
     let steps = args.steps.unwrap_or(60);
-    let (mut lives, mut operations, mut done) = (0, 0, 0);
-    let failed = each_seed(
+    let (mut runs, mut operations, mut done) = (0, 0, 0);
+    let failed = for_each_seed(
         args,
         |seed| sim::sweep::run(seed, steps, args.stride),
         |seed, result| {
             match &result {
                 Ok(report) => {
-                    (done, lives, operations) = (done + 1, lives + report.lives, operations + report.operations)
+                    (done, runs, operations) = (done + 1, runs + report.runs, operations + report.operations)
                 }
-                Err(why) => {
-                    let again = format!("--crash-at OP:MODE --seeds {seed}..{} --steps {steps}", seed + 1);
-                    tell_failure(&format!("sweep of seed {seed}"), why, &again);
+                Err(error) => {
+                    let replay_args = format!("--crash-at OP:MODE --seeds {seed}..{} --steps {steps}", seed + 1);
+                    report_failure(&format!("sweep of seed {seed}"), error, &replay_args);
                 }
             }
             result.is_ok()
         },
     );
-    println!("{done} seeds swept: {operations} disk operations, {lives} runs with an injected crash");
+    println!("{done} seeds swept: {operations} disk operations, {runs} runs with an injected crash");
     failed + too_few(done, args)
 }
 
@@ -348,12 +348,12 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
         stride: 1,
         limit: Duration::MAX,
         at_least: 0,
-        jobs: lanes::processors(),
+        jobs: parallel::cpu_count(),
         verbose: false,
         keep_going: false,
         users: false,
-        shorten: None,
-        story: None,
+        shrink_timeout: None,
+        repro: None,
     };
     while let Some(flag) = args.next() {
         let mut value = || args.next().ok_or(format!("{flag} needs a value"));
@@ -373,8 +373,8 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
             "--verbose" => parsed.verbose = true,
             "--keep-going" => parsed.keep_going = true,
             "--users" => parsed.users = true,
-            "--shorten" => parsed.shorten = Some(Duration::from_secs(number(&value()?)?)),
-            "--story" => parsed.story = Some(value()?.parse()?),
+            "--shorten" => parsed.shrink_timeout = Some(Duration::from_secs(number(&value()?)?)),
+            "--story" => parsed.repro = Some(value()?.parse()?),
             other => return Err(format!("unknown flag {other}")),
         }
     }

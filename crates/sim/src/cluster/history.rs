@@ -3,9 +3,9 @@
 //! The first member to apply an index defines its entry, and every other member must apply the same entry. Responses, reads, states and watch events are compared with the model at the exact index, so no search is needed.
 
 use super::Report;
-use crate::model::{Claim, Model};
+use crate::model::{AuthInfo, Model};
 use crate::ops::{self, Op};
-use crate::verdict::Outcome;
+use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, Entry, EntryKind};
 use bytes::Bytes;
@@ -29,25 +29,25 @@ pub struct Committed {
     pub id: u64,
     pub op: Option<Op>,
     /// The user and auth revision in the request header.
-    pub claim: Claim,
+    pub auth_info: AuthInfo,
     /// The result of applying the request to the model.
     pub outcome: Option<Outcome>,
     /// The model's result if the entry is a membership change.
-    pub changed: Option<Result<(), api::Error>>,
+    pub conf_change_result: Option<Result<(), api::Error>>,
     /// The client response that was matched to this entry, if any.
-    pub answer: Option<Answered>,
+    pub ack: Option<WriteAck>,
 }
 
 /// The response to a write, with the data needed to find its log entry.
 #[derive(Debug)]
-pub struct Answered {
+pub struct WriteAck {
     pub range: std::ops::RangeInclusive<u64>,
     /// The member that received the write. Its request IDs start with the low 16 bits of its member ID.
     pub member: u64,
     pub op: Op,
     pub outcome: Outcome,
     /// The user and auth revision pairs that the entry may carry.
-    pub claims: Vec<Claim>,
+    pub auth_infos: Vec<AuthInfo>,
 }
 
 /// The committed log, starting at index 1.
@@ -59,13 +59,13 @@ pub struct History {
     /// IDs of applied requests, used to detect a request that is applied twice.
     ids: BTreeSet<u64>,
     /// Number of requests with each tag that may still be applied: those sent, minus those applied or reported as not proposed.
-    open: BTreeMap<Mark, u64>,
+    outstanding: BTreeMap<Tag, u64>,
     /// Revisions for which a client has requested a compaction.
     compactions: BTreeSet<i64>,
     /// Fingerprint of the unmodeled state at each index, as reported by the first member to reach it.
-    prints: BTreeMap<u64, String>,
+    fingerprints: BTreeMap<u64, String>,
     /// Index of the latest membership change.
-    changed_at: u64,
+    last_conf_change: u64,
     /// Number of lease checkpoints that recorded a remaining TTL.
     lease_checkpoints: u64,
 }
@@ -76,10 +76,10 @@ impl Default for History {
             log: Vec::new(),
             models: vec![Rc::default()],
             ids: BTreeSet::new(),
-            open: BTreeMap::new(),
+            outstanding: BTreeMap::new(),
             compactions: BTreeSet::new(),
-            prints: BTreeMap::new(),
-            changed_at: 0,
+            fingerprints: BTreeMap::new(),
+            last_conf_change: 0,
             lease_checkpoints: 0,
         }
     }
@@ -91,8 +91,8 @@ impl History {
     }
 
     /// Returns the index of the latest membership change.
-    pub fn changed_at(&self) -> u64 {
-        self.changed_at
+    pub fn last_conf_change(&self) -> u64 {
+        self.last_conf_change
     }
 
     pub fn newest(&self) -> &Rc<Model> {
@@ -112,7 +112,7 @@ impl History {
     ///
     /// # Errors
     /// Fails if another member applied a different entry at this index, or the request was already applied.
-    pub fn applied(&mut self, entry: &Entry) -> Result<bool, String> {
+    pub fn record_applied(&mut self, entry: &Entry) -> Result<bool, String> {
         if let Some(known) = self.at(entry.index) {
             return match known.entry == *entry {
                 true => Ok(false),
@@ -122,22 +122,22 @@ impl History {
         if entry.index != self.last_index() + 1 {
             return Err(format!("{entry:?} was applied out of order; the last applied index is {}", self.last_index()));
         }
-        let Decoded { id, claim, op, cluster_version, lease_checkpoints } = decode(entry)?;
+        let Decoded { id, auth_info, op, cluster_version, lease_checkpoints } = decode(entry)?;
         self.lease_checkpoints += lease_checkpoints;
         if id != 0 && !self.ids.insert(id) {
             return Err(format!("the request {id:x} is applied a second time, by {entry:?}"));
         }
         if let Some(op) = &op {
-            self.close(op)?;
+            self.resolve(op)?;
         }
         if entry.kind != EntryKind::Normal {
-            self.changed_at = entry.index;
+            self.last_conf_change = entry.index;
         }
         let mut model = Model::clone(self.newest());
         if cluster_version.is_some() {
             model.cluster_version = cluster_version;
         }
-        let outcome = op.as_ref().map(|op| model.apply_as(op, &claim, entry.index));
+        let outcome = op.as_ref().map(|op| model.apply_as(op, &auth_info, entry.index));
         let changed = match entry.kind {
             EntryKind::ConfChange => {
                 let change = ConfChange::decode(entry.data.clone()).map_err(|e| format!("{entry:?}: {e:?}"))?;
@@ -146,24 +146,24 @@ impl History {
             EntryKind::Normal | EntryKind::ConfChangeV2 => None,
         };
         self.models.push(Rc::new(model));
-        self.log.push(Committed { entry: entry.clone(), id, op, claim, outcome, changed, answer: None });
+        self.log.push(Committed { entry: entry.clone(), id, op, auth_info, outcome, conf_change_result: changed, ack: None });
         Ok(true)
     }
 
     /// Adds the statistics derived from the log to `report`.
-    pub fn sum_up(&self, report: &mut Report) {
+    pub fn collect_stats(&self, report: &mut Report) {
         report.lease_checkpoints = self.lease_checkpoints;
         for ((committed, before), model) in self.log.iter().zip(&self.models).zip(&self.models[1..]) {
             let ok = committed.outcome.as_ref().is_some_and(Result::is_ok);
-            report.lowered += u64::from(model.cluster_version < before.cluster_version);
-            report.raised +=
+            report.versions_lowered += u64::from(model.cluster_version < before.cluster_version);
+            report.versions_raised +=
                 u64::from(before.cluster_version.is_some() && model.cluster_version > before.cluster_version);
             report.downgrades += u64::from(model.downgrade.is_some() && before.downgrade.is_none());
             report.auth_changes += u64::from(model.auth.revision > before.auth.revision);
             report.auth_enabled += u64::from(model.auth.enabled && !before.auth.enabled);
             match committed.outcome {
                 Some(Err(api::Error::PermissionDenied | api::Error::UserEmpty)) => report.forbidden_at_apply += 1,
-                Some(Err(api::Error::AuthOldRevision)) => report.outdated += 1,
+                Some(Err(api::Error::AuthOldRevision)) => report.old_auth_revisions += 1,
                 Some(Err(api::Error::Corrupt)) => report.refused_as_corrupt += 1,
                 _ => {}
             }
@@ -178,8 +178,8 @@ impl History {
                 }
                 Some(Op::Compact(r)) if ok => {
                     report.compactions += 1;
-                    report.own_compactions += u64::from(!self.compactions.contains(&r.revision));
-                    let deletes = model.happenings(r.revision).iter().any(|h| h.delete);
+                    report.auto_compactions += u64::from(!self.compactions.contains(&r.revision));
+                    let deletes = model.events(r.revision).iter().any(|h| h.delete);
                     report.compacted_deletes += u64::from(deletes);
                 }
                 Some(Op::Alarm(r)) if r.action == pb::alarm_request::AlarmAction::Activate as i32 => report.alarms += 1,
@@ -189,25 +189,25 @@ impl History {
     }
 
     /// Records that a client sent `op`.
-    pub fn asked(&mut self, op: &Op) {
+    pub fn record_request(&mut self, op: &Op) {
         if let Op::Compact(r) = op {
             self.compactions.insert(r.revision);
         }
-        marks(op).into_iter().for_each(|mark| *self.open.entry(mark).or_default() += 1);
+        tags(op).into_iter().for_each(|tag| *self.outstanding.entry(tag).or_default() += 1);
     }
 
     /// Records that `op` was reported to its client as not proposed.
     ///
     /// # Errors
     /// Fails if the operation was applied anyway.
-    pub fn refuse(&mut self, op: &Op) -> Result<(), String> {
-        self.close(op)
+    pub fn record_refusal(&mut self, op: &Op) -> Result<(), String> {
+        self.resolve(op)
     }
 
     /// Decrements the outstanding count of each tag of `op`. Unknown tags, such as server-chosen lease IDs, are ignored.
-    fn close(&mut self, op: &Op) -> Result<(), String> {
-        for mark in marks(op) {
-            match self.open.get_mut(&mark) {
+    fn resolve(&mut self, op: &Op) -> Result<(), String> {
+        for tag in tags(op) {
+            match self.outstanding.get_mut(&tag) {
                 Some(0) => return Err(format!("request was applied but reported as not proposed: {op:?}")),
                 Some(left) => *left -= 1,
                 None => {}
@@ -217,9 +217,9 @@ impl History {
     }
 
     /// Returns the voter sets that may have committed the entry at `index`, newest first. The first `initial_members` log entries bootstrap the cluster.
-    pub fn electorates(&self, index: u64, founders: u64) -> Vec<Vec<u64>> {
-        let is_change = |at: &u64| self.at(*at).is_some_and(|committed| committed.changed.is_some());
-        let changes = (founders + 1..=index).rev().filter(is_change).take(UNAPPLIED_CHANGES_MAX);
+    pub fn voter_sets(&self, index: u64, initial_members: u64) -> Vec<Vec<u64>> {
+        let is_change = |at: &u64| self.at(*at).is_some_and(|committed| committed.conf_change_result.is_some());
+        let changes = (initial_members + 1..=index).rev().filter(is_change).take(UNAPPLIED_CHANGES_MAX);
         let states = std::iter::once(index).chain(changes.map(|at| at - 1));
         states.filter_map(|at| self.model(at)).map(|model| model.members.voters()).collect()
     }
@@ -228,54 +228,54 @@ impl History {
     ///
     /// # Errors
     /// Fails if a different fingerprint was reported earlier.
-    pub fn agree(&mut self, index: u64, print: String) -> Result<(), String> {
-        let known = self.prints.entry(index).or_insert_with(|| print.clone());
-        match *known == print {
+    pub fn check_fingerprint(&mut self, index: u64, fingerprint: String) -> Result<(), String> {
+        let known = self.fingerprints.entry(index).or_insert_with(|| fingerprint.clone());
+        match *known == fingerprint {
             true => Ok(()),
-            false => Err(format!("members disagree after entry {index}: {known} versus {print}")),
+            false => Err(format!("members disagree after entry {index}: {known} versus {fingerprint}")),
         }
     }
 
     /// Returns whether a membership change at or after index `from` had this outcome and, if it succeeded, resulted in `members`.
-    pub fn changed_to(&self, from: u64, outcome: &Result<(), api::Error>, members: &[pb::Member]) -> bool {
+    pub fn has_conf_change(&self, from: u64, outcome: &Result<(), api::Error>, members: &[pb::Member]) -> bool {
         let changes = (from..=self.last_index())
-            .filter(|index| self.at(*index).is_some_and(|committed| committed.changed.as_ref() == Some(outcome)));
-        changes.filter_map(|index| self.model(index)).any(|model| outcome.is_err() || model.members.are(members))
+            .filter(|index| self.at(*index).is_some_and(|committed| committed.conf_change_result.as_ref() == Some(outcome)));
+        changes.filter_map(|index| self.model(index)).any(|model| outcome.is_err() || model.members.matches(members))
     }
 
     /// Matches a write response to a log entry that has no response yet, and returns its index. With two identical requests, the earlier response may have been matched to the wrong entry; it is then reassigned.
-    pub fn claim(&mut self, answer: Answered) -> Option<u64> {
-        if let Some(free) = self.free_for(&answer) {
-            return self.settle(free, answer);
+    pub fn match_ack(&mut self, ack: WriteAck) -> Option<u64> {
+        if let Some(free) = self.find_unmatched(&ack) {
+            return self.assign(free, ack);
         }
-        let taken = answer.range.clone().filter(|index| self.suits(*index, &answer));
+        let taken = ack.range.clone().filter(|index| self.matches_entry(*index, &ack));
         let (index, other) = taken.into_iter().find_map(|index| {
-            let former = self.at(index)?.answer.as_ref()?;
-            Some((index, self.free_for(former)?))
+            let former = self.at(index)?.ack.as_ref()?;
+            Some((index, self.find_unmatched(former)?))
         })?;
-        let former = self.log[index as usize - 1].answer.take()?;
-        self.settle(other, former)?;
-        self.settle(index, answer)
+        let former = self.log[index as usize - 1].ack.take()?;
+        self.assign(other, former)?;
+        self.assign(index, ack)
     }
 
-    fn suits(&self, index: u64, answer: &Answered) -> bool {
+    fn matches_entry(&self, index: u64, ack: &WriteAck) -> bool {
         self.at(index).is_some_and(|found| {
-            found.id >> 48 == answer.member & 0xffff
-                && found.op.as_ref().is_some_and(|op| is_asked(op, &answer.op))
-                && found.outcome.as_ref() == Some(&answer.outcome)
-                && answer.claims.contains(&found.claim)
+            found.id >> 48 == ack.member & 0xffff
+                && found.op.as_ref().is_some_and(|op| matches_request(op, &ack.op))
+                && found.outcome.as_ref() == Some(&ack.outcome)
+                && ack.auth_infos.contains(&found.auth_info)
         })
     }
 
-    fn free_for(&self, answer: &Answered) -> Option<u64> {
-        answer
+    fn find_unmatched(&self, ack: &WriteAck) -> Option<u64> {
+        ack
             .range
             .clone()
-            .find(|index| self.at(*index).is_some_and(|found| found.answer.is_none()) && self.suits(*index, answer))
+            .find(|index| self.at(*index).is_some_and(|found| found.ack.is_none()) && self.matches_entry(*index, ack))
     }
 
-    fn settle(&mut self, index: u64, answer: Answered) -> Option<u64> {
-        self.log.get_mut((index as usize).checked_sub(1)?)?.answer = Some(answer);
+    fn assign(&mut self, index: u64, ack: WriteAck) -> Option<u64> {
+        self.log.get_mut((index as usize).checked_sub(1)?)?.ack = Some(ack);
         Some(index)
     }
 }
@@ -289,34 +289,34 @@ fn has_swapped(r: &pb::TxnRequest, outcome: Option<&Outcome>) -> bool {
 
 /// Returns whether the latest revision changes the same key twice.
 fn rewrites(model: &Model) -> bool {
-    let happened = model.happenings(model.revision);
-    happened.iter().map(|h| &h.kv.key).collect::<BTreeSet<_>>().len() < happened.len()
+    let events = model.events(model.revision);
+    events.iter().map(|h| &h.kv.key).collect::<BTreeSet<_>>().len() < events.len()
 }
 
 /// A part of a request by which the request is recognized in the log.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Mark {
+enum Tag {
     /// The value of a put, which is unique to one request.
     Value(Bytes),
     /// The ID in a lease grant, which several requests may share.
     Lease(i64),
 }
 
-fn marks(op: &Op) -> BTreeSet<Mark> {
+fn tags(op: &Op) -> BTreeSet<Tag> {
     match op {
         Op::Put(r) => value(r).into_iter().collect(),
         Op::Txn(r) => values(r),
-        Op::Grant { id, .. } if *id != 0 => BTreeSet::from([Mark::Lease(*id)]),
+        Op::Grant { id, .. } if *id != 0 => BTreeSet::from([Tag::Lease(*id)]),
         _ => BTreeSet::new(),
     }
 }
 
-fn value(r: &pb::PutRequest) -> Option<Mark> {
-    (!r.value.is_empty()).then(|| Mark::Value(r.value.clone()))
+fn value(r: &pb::PutRequest) -> Option<Tag> {
+    (!r.value.is_empty()).then(|| Tag::Value(r.value.clone()))
 }
 
 /// Returns the values of all puts in a transaction, in both branches.
-fn values(r: &pb::TxnRequest) -> BTreeSet<Mark> {
+fn values(r: &pb::TxnRequest) -> BTreeSet<Tag> {
     let of = |op: &pb::RequestOp| match &op.request {
         Some(TxnOp::RequestPut(r)) => value(r).into_iter().collect(),
         Some(TxnOp::RequestTxn(r)) => values(r),
@@ -326,16 +326,16 @@ fn values(r: &pb::TxnRequest) -> BTreeSet<Mark> {
 }
 
 /// Returns whether the logged `op` is the `requested` one. A grant with ID 0 matches any lease ID, because the member chooses it.
-fn is_asked(op: &Op, asked: &Op) -> bool {
-    let same_ttl = matches!((op, asked), (Op::Grant { ttl, .. }, Op::Grant { id: 0, ttl: asked }) if ttl == asked);
-    same_ttl || op == asked
+fn matches_request(op: &Op, requested: &Op) -> bool {
+    let same_ttl = matches!((op, requested), (Op::Grant { ttl, .. }, Op::Grant { id: 0, ttl: requested }) if ttl == requested);
+    same_ttl || op == requested
 }
 
 /// The request decoded from a log entry.
 #[derive(Default)]
 struct Decoded {
     id: u64,
-    claim: Claim,
+    auth_info: AuthInfo,
     /// The operation to apply to the model, if the request is modeled.
     op: Option<Op>,
     cluster_version: Option<String>,
@@ -349,7 +349,7 @@ fn decode(entry: &Entry) -> Result<Decoded, String> {
     let r = pb::InternalRaftRequest::decode(entry.data.clone()).map_err(|e| format!("{entry:?}: {e}"))?;
     let header = r.header.clone().unwrap_or_default();
     let id = if header.id == 0 { r.id } else { header.id };
-    let claim = Claim { user: header.username, revision: header.auth_revision };
+    let auth_info = AuthInfo { user: header.username, revision: header.auth_revision };
     let checkpoints = r.lease_checkpoint.unwrap_or_default().checkpoints;
     let lease_checkpoints = checkpoints.iter().filter(|checkpoint| checkpoint.remaining_ttl > 0).count() as u64;
     let op = r
@@ -386,5 +386,5 @@ fn decode(entry: &Entry) -> Result<Decoded, String> {
         Op::Downgrade(pb::DowngradeRequest { action: action as i32, version: r.ver })
     });
     let op = op.or(auth.map(|request| Op::Auth(Box::new(request)))).or(downgrade);
-    Ok(Decoded { id, claim, op, cluster_version: r.cluster_version_set.map(|r| r.ver), lease_checkpoints })
+    Ok(Decoded { id, auth_info, op, cluster_version: r.cluster_version_set.map(|r| r.ver), lease_checkpoints })
 }

@@ -20,7 +20,7 @@ mod checks;
 mod clients;
 mod faults;
 mod history;
-mod images;
+mod db_snapshots;
 mod net;
 mod node;
 mod operator;
@@ -28,18 +28,18 @@ mod plan;
 mod queue;
 mod readers;
 mod scenarios;
-mod settle;
-mod shadow;
-mod story;
+mod liveness;
+mod shadow_wal;
+mod repro;
 mod world;
 
 pub(crate) use checks::permissions;
 pub use plan::{FAULTS, Fault};
 pub use scenarios::{SCENARIOS, Scenario};
-pub use story::{Shortened, Story, shorten};
+pub use repro::{Shrunk, Repro, shrink};
 
-use crate::streams::WISHES;
-use net::Tally;
+use crate::streams::WATCH_OPTIONS;
+use net::NetStats;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
@@ -56,14 +56,14 @@ pub struct Report {
     pub simulated_us: u64,
     pub events: u64,
     pub messages: u64,
-    pub asked: u64,
+    pub requests: u64,
     pub acknowledged: u64,
     pub ambiguous: u64,
     /// Number of writes that were rejected before being proposed.
     pub refused: u64,
     pub reads: u64,
     /// Number of responses from the small-read fast path and from RangeStream that were compared with the normal read path.
-    pub other_ways: u64,
+    pub alternate_responses: u64,
     pub member_lists: u64,
     /// Number of reads that completed after their member had published a newer state.
     pub old_reads: u64,
@@ -71,75 +71,75 @@ pub struct Report {
     pub expired: u64,
     pub lease_checkpoints: u64,
     /// Number of restarts at which a failed sync had left WAL data only in the page cache.
-    pub stranded_logs: u64,
+    pub stranded_wals: u64,
     /// Number of lease revocations forwarded from one member to another.
     pub revocations_forwarded: u64,
     /// Number of acknowledged writes checked to be durable on a majority.
-    pub quorums: u64,
+    pub quorum_checks: u64,
     /// Number of HashKV results checked against the model.
     pub hashes: u64,
     /// Number of peers in corruption checks that use an altered hash.
-    pub compared: u64,
+    pub hash_comparisons: u64,
     /// Number of corruption checks run against a member whose database file was really modified.
-    pub spoiled: u64,
+    pub corrupted_db_checks: u64,
     /// Number of leases that expired during the liveness phase.
-    pub leases_judged: u64,
+    pub lease_expiry_checks: u64,
     /// Number of published states checked, including membership and `ConfState`.
     pub states: u64,
     /// Number of restarts after which the consistent index was checked.
-    pub returned: u64,
+    pub restart_index_checks: u64,
     /// Number of raft votes checked for the rule of one vote per term.
     pub votes: u64,
     /// Number of append acknowledgments checked for durability.
     pub acknowledgements: u64,
     /// Number of new leaders checked to have all committed entries.
-    pub successions: u64,
+    pub completeness_checks: u64,
     /// Number of reads checked to have been confirmed by a majority.
     pub confirmed_reads: u64,
     /// Number of linearizable reads checked for staleness.
     pub linearizable_reads: u64,
     /// Number of linearizable reads that an idle single member served without going through the core.
-    pub reads_at_rest: u64,
+    pub idle_reads: u64,
     /// Leaders that removed themselves from a cluster of two voters.
     pub leaders_removed_from_pairs: u64,
     /// Number of watch progress notifications received.
-    pub bookmarks: u64,
+    pub progress_notifications: u64,
     /// Number of times events filled the last slot of a watch outbox.
     pub full_outboxes: u64,
     /// Number of messages delivered to the wrong member.
-    pub astray: u64,
+    pub misdelivered: u64,
     pub entries: u64,
     pub crashes: u64,
     /// Number of times a member stopped because its disk failed.
-    pub died: u64,
-    pub checkpoints: u64,
-    pub checkpoints_refused: u64,
+    pub fatal_errors: u64,
+    pub flushes: u64,
+    pub flushes_refused: u64,
     /// Number of database snapshots received by followers.
-    pub images: u64,
+    pub db_snapshots: u64,
     /// Number of completed defragmentations.
     pub defragmented: u64,
     pub installed: u64,
     /// Number of backend jobs interrupted by a crash.
-    pub cut_jobs: u64,
-    pub cut_defragmenting: u64,
-    pub cut_installing: u64,
+    pub interrupted_jobs: u64,
+    pub crashes_in_defrag: u64,
+    pub crashes_in_install: u64,
     /// Number of crashes while committed entries were not yet applied.
-    pub cut_applying: u64,
-    pub cut_syncing: u64,
-    pub cut_compacting: u64,
+    pub crashes_before_apply: u64,
+    pub crashes_before_sync: u64,
+    pub crashes_in_compaction: u64,
     /// Number of steps that ended with an entry partially applied.
-    pub half_way: u64,
+    pub partial_applies: u64,
     /// Number of crashes during a compaction while the latest revision contained a deletion.
-    pub cut_compacting_deletes: u64,
-    pub crashes_alarmed: u64,
+    pub crashes_compacting_deletes: u64,
+    pub crashes_with_alarm: u64,
     /// Number of power losses after a member had restarted from a backend commit that its killed predecessor had written but not confirmed as durable.
-    pub cut_doubtful: u64,
+    pub crashes_after_unconfirmed_flush: u64,
     /// Number of leaders that were replaced while paused, and stayed paused for longer than the shortest lease TTL.
-    pub deposed_asleep: u64,
-    pub elected_with_more: u64,
+    pub deposed_while_paused: u64,
+    pub elected_with_uncommitted: u64,
     /// Number of installed database snapshots that changed the auth revision.
-    pub installed_users: u64,
-    pub installed_watched: u64,
+    pub installs_changing_auth: u64,
+    pub installs_with_watchers: u64,
     /// Number of WAL syncs delayed by a slow disk.
     pub slow_syncs: u64,
     pub slow_jobs: u64,
@@ -147,13 +147,13 @@ pub struct Report {
     pub refused_as_full: u64,
     /// Number of writes rejected because of a CORRUPT alarm.
     pub refused_as_corrupt: u64,
-    pub overtaken_watches: u64,
+    pub compacted_watches: u64,
     /// Number of reads of a state whose latest revision is a deletion not yet flushed to the backend.
     pub reads_of_deletions: u64,
     /// Number of database snapshots that arrived during a defragmentation and were installed after it.
     pub installed_after_defragmenting: u64,
     /// Number of database snapshots that arrived before the previous one was installed.
-    pub images_in_a_row: u64,
+    pub overlapping_db_snapshots: u64,
     /// Number of transactions that returned an error when applied.
     pub failed_txns: u64,
     /// Number of transactions that failed because they read a compacted revision.
@@ -167,58 +167,58 @@ pub struct Report {
     pub compactions: u64,
     pub compacted_deletes: u64,
     /// Number of compactions that no client requested.
-    pub own_compactions: u64,
+    pub auto_compactions: u64,
     pub alarms: u64,
     /// Number of cluster-wide power losses in which every member lost unsynced entries.
-    pub costly_blackouts: u64,
+    pub lossy_blackouts: u64,
     /// Number of times a leader was paused.
     pub paused_leaders: u64,
     pub leaders: u64,
     pub promoted: u64,
     /// Number of database snapshots streamed to clients.
-    pub user_images: u64,
+    pub client_db_snapshots: u64,
     /// Number of database snapshots that switched to a temporary copy while being streamed.
-    pub moved_images: u64,
+    pub copied_db_snapshots: u64,
     pub joined: u64,
     pub retired: u64,
-    pub watched: u64,
+    pub watch_events: u64,
     pub gaps: u64,
     /// Number of times a downgrade was enabled.
     pub downgrades: u64,
-    pub lowered: u64,
-    pub raised: u64,
-    pub judged: u64,
+    pub versions_lowered: u64,
+    pub versions_raised: u64,
+    pub downgrade_checks: u64,
     /// Number of watchers that resumed on another member.
     pub moved_watchers: u64,
     /// Number of corruptions injected into WAL segments, `.snap` files and database files, in that order.
-    pub rotted: [u64; 3],
-    pub rot_survived: u64,
-    pub rot_refused: u64,
+    pub corrupted_files: [u64; 3],
+    pub corruptions_survived: u64,
+    pub corruptions_detected: u64,
     pub replaced: u64,
     pub auth_changes: u64,
     pub auth_enabled: u64,
-    pub forbidden_at_door: u64,
+    pub forbidden_at_admission: u64,
     pub forbidden_at_apply: u64,
     pub forbidden_reads: u64,
     pub forbidden_watches: u64,
-    pub outdated: u64,
-    pub answered_users: u64,
+    pub old_auth_revisions: u64,
+    pub non_root_responses: u64,
     /// Number of range requests with a sort order or sort target.
     pub sorted: u64,
     /// Number of range requests with revision filters.
     pub filtered: u64,
     pub nested_txns: u64,
     /// Number of leadership transfers requested.
-    pub moves_asked: u64,
-    pub moves_done: u64,
-    pub readdressed: u64,
+    pub transfers_requested: u64,
+    pub transfers_completed: u64,
+    pub peer_url_updates: u64,
     /// Members whose clocks are too fast or too slow.
     pub drifting: u64,
-    pub carried: Tally,
+    pub network: NetStats,
     /// Number of watch response fragments received.
     pub fragments: u64,
     /// Number of watches created with each option in `WATCH_OPTIONS`.
-    pub watches: [u64; WISHES.len()],
+    pub watches: [u64; WATCH_OPTIONS.len()],
     pub faults: BTreeMap<Fault, u64>,
 }
 
@@ -229,15 +229,15 @@ pub struct Totals {
     /// Hash of the traces of all seeds, in order. Two processes that run the same seeds must compute the same value.
     traces: Digest,
     /// The nonzero per-seed values of each statistic, by name.
-    figures: BTreeMap<String, Vec<u64>>,
+    stats: BTreeMap<String, Vec<u64>>,
 }
 
 impl Totals {
     pub fn add(&mut self, report: &Report) {
         self.seeds += 1;
         self.traces.mix(&[report.trace]);
-        for (name, figure) in report.figures() {
-            self.figures.entry(name).or_default().extend((figure > 0).then_some(figure));
+        for (name, value) in report.stats() {
+            self.stats.entry(name).or_default().extend((value > 0).then_some(value));
         }
     }
 }
@@ -245,14 +245,14 @@ impl Totals {
 impl std::fmt::Display for Totals {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // Separate each name from its values by at least two spaces.
-        let width = self.figures.keys().map(String::len).max().unwrap_or_default();
+        let width = self.stats.keys().map(String::len).max().unwrap_or_default();
         writeln!(f, "{:<width$}  {:>14} {:>12} {:>14}", "statistic", "total", "% of seeds", "nonzero median")?;
-        for (name, figures) in &self.figures {
-            let share = figures.len() as f64 * 100.0 / self.seeds as f64;
-            let mut sorted = figures.clone();
+        for (name, values) in &self.stats {
+            let share = values.len() as f64 * 100.0 / self.seeds as f64;
+            let mut sorted = values.clone();
             sorted.sort_unstable();
             let median = sorted.get(sorted.len() / 2).unwrap_or(&0);
-            writeln!(f, "{name:<width$}  {:>14} {share:>12.1} {median:>14}", figures.iter().sum::<u64>())?;
+            writeln!(f, "{name:<width$}  {:>14} {share:>12.1} {median:>14}", values.iter().sum::<u64>())?;
         }
         writeln!(f, "combined trace hash of all seeds: {:016x}", self.traces.0)
     }
@@ -260,13 +260,13 @@ impl std::fmt::Display for Totals {
 
 impl Report {
     /// Returns the name and value of every counter that can be summed over runs.
-    fn figures(&self) -> impl Iterator<Item = (String, u64)> {
+    fn stats(&self) -> impl Iterator<Item = (String, u64)> {
         let named = [
             ("members", self.members),
             ("simulated seconds", self.simulated_us / 1_000_000),
             ("events", self.events),
             ("messages", self.messages),
-            ("client requests", self.asked),
+            ("client requests", self.requests),
             ("writes acknowledged", self.acknowledged),
             ("writes with an unknown outcome", self.ambiguous),
             ("writes refused", self.refused),
@@ -275,46 +275,46 @@ impl Report {
             ("leases renewed", self.renewed),
             ("leases expired", self.expired),
             ("lease checkpoints", self.lease_checkpoints),
-            ("checked: durable at a majority", self.quorums),
-            ("checked: a log whose sync failed is written again", self.stranded_logs),
+            ("checked: durable at a majority", self.quorum_checks),
+            ("checked: a log whose sync failed is written again", self.stranded_wals),
             ("checked: a forwarded revocation is a client's", self.revocations_forwarded),
             ("checked: HashKV", self.hashes),
-            ("checked: who is blamed for a made-up hash", self.compared),
-            ("checked: who is blamed for a spoiled database", self.spoiled),
-            ("checked: leases that had to end in peace", self.leases_judged),
+            ("checked: who is blamed for a made-up hash", self.hash_comparisons),
+            ("checked: who is blamed for a spoiled database", self.corrupted_db_checks),
+            ("checked: leases that had to end in peace", self.lease_expiry_checks),
             ("checked: states, members and ConfState", self.states),
-            ("checked: consistent index after a crash", self.returned),
+            ("checked: consistent index after a crash", self.restart_index_checks),
             ("checked: one vote a term", self.votes),
             ("checked: acknowledged entries are durable", self.acknowledgements),
-            ("checked: a new leader has what is committed", self.successions),
+            ("checked: a new leader has what is committed", self.completeness_checks),
             ("checked: a majority confirmed the read", self.confirmed_reads),
             ("checked: a linearizable read is not stale", self.linearizable_reads),
-            ("checked: progress follows its events", self.bookmarks),
-            ("reads served directly by an idle single member", self.reads_at_rest),
+            ("checked: progress follows its events", self.progress_notifications),
+            ("reads served directly by an idle single member", self.idle_reads),
             ("watch outboxes filled", self.full_outboxes),
-            ("messages to the wrong member", self.astray),
-            ("backend jobs interrupted by a crash", self.cut_jobs),
+            ("messages to the wrong member", self.misdelivered),
+            ("backend jobs interrupted by a crash", self.interrupted_jobs),
             ("entries", self.entries),
             ("crashes", self.crashes),
-            ("crashes, with unapplied entries", self.cut_applying),
-            ("crashes, before the WAL was synced", self.cut_syncing),
-            ("crashes, while compacting", self.cut_compacting),
-            ("power losses in which every member lost unsynced entries", self.costly_blackouts),
+            ("crashes, with unapplied entries", self.crashes_before_apply),
+            ("crashes, before the WAL was synced", self.crashes_before_sync),
+            ("crashes, while compacting", self.crashes_in_compaction),
+            ("power losses in which every member lost unsynced entries", self.lossy_blackouts),
             ("WAL syncs delayed by a slow disk", self.slow_syncs),
             ("backend jobs delayed by a slow disk", self.slow_jobs),
-            ("members stopped by a disk failure", self.died),
-            ("flushes", self.checkpoints),
-            ("flushes, failed on a full disk", self.checkpoints_refused),
-            ("database snapshots sent", self.images),
-            ("steps that left an entry partially applied", self.half_way),
+            ("members stopped by a disk failure", self.fatal_errors),
+            ("flushes", self.flushes),
+            ("flushes, failed on a full disk", self.flushes_refused),
+            ("database snapshots sent", self.db_snapshots),
+            ("steps that left an entry partially applied", self.partial_applies),
             ("database snapshots installed", self.installed),
-            ("database snapshot installs interrupted by a crash", self.cut_installing),
+            ("database snapshot installs interrupted by a crash", self.crashes_in_install),
             ("database snapshots installed after a defragmentation", self.installed_after_defragmenting),
-            ("database snapshots received with an install pending", self.images_in_a_row),
+            ("database snapshots received with an install pending", self.overlapping_db_snapshots),
             ("defragmentations", self.defragmented),
-            ("defragmentations, interrupted by a crash", self.cut_defragmenting),
-            ("client database snapshots", self.user_images),
-            ("client database snapshots, moved to a copy", self.moved_images),
+            ("defragmentations, interrupted by a crash", self.crashes_in_defrag),
+            ("client database snapshots", self.client_db_snapshots),
+            ("client database snapshots, moved to a copy", self.copied_db_snapshots),
             ("failed transactions", self.failed_txns),
             ("failed transactions, compacted revision", self.compacted_txns),
             ("failed transactions, future revision", self.future_txns),
@@ -322,7 +322,7 @@ impl Report {
             ("transactions that write a key twice", self.rewritten),
             ("compactions", self.compactions),
             ("compactions, at a deletion", self.compacted_deletes),
-            ("compactions, automatic", self.own_compactions),
+            ("compactions, automatic", self.auto_compactions),
             ("writes refused because the disk was full", self.refused_as_full),
             ("writes refused because of a CORRUPT alarm", self.refused_as_corrupt),
             ("alarms raised", self.alarms),
@@ -332,50 +332,50 @@ impl Report {
             ("members joined", self.joined),
             ("members retired", self.retired),
             ("leaders removed from a cluster of two voters", self.leaders_removed_from_pairs),
-            ("watch events checked", self.watched),
+            ("watch events checked", self.watch_events),
             ("watch gaps", self.gaps),
-            ("watches canceled by a compaction", self.overtaken_watches),
+            ("watches canceled by a compaction", self.compacted_watches),
             ("downgrades enabled", self.downgrades),
-            ("downgrade validations checked", self.judged),
-            ("cluster versions lowered", self.lowered),
-            ("cluster versions raised", self.raised),
+            ("downgrade validations checked", self.downgrade_checks),
+            ("cluster versions lowered", self.versions_lowered),
+            ("cluster versions raised", self.versions_raised),
             ("watchers moved to another member", self.moved_watchers),
-            ("corruptions in a WAL segment", self.rotted[0]),
-            ("corruptions in a .snap file", self.rotted[1]),
-            ("corruptions in a database file", self.rotted[2]),
-            ("corruptions detected", self.rot_refused),
-            ("corruptions survived", self.rot_survived),
+            ("corruptions in a WAL segment", self.corrupted_files[0]),
+            ("corruptions in a .snap file", self.corrupted_files[1]),
+            ("corruptions in a database file", self.corrupted_files[2]),
+            ("corruptions detected", self.corruptions_detected),
+            ("corruptions survived", self.corruptions_survived),
             ("corrupted members replaced", self.replaced),
             ("users and roles changed", self.auth_changes),
             ("authentication enabled", self.auth_enabled),
-            ("forbidden at admission", self.forbidden_at_door),
+            ("forbidden at admission", self.forbidden_at_admission),
             ("forbidden when applied", self.forbidden_at_apply),
             ("forbidden reads", self.forbidden_reads),
             ("forbidden watches", self.forbidden_watches),
-            ("refused for an old auth revision", self.outdated),
-            ("responses to non-root users", self.answered_users),
+            ("refused for an old auth revision", self.old_auth_revisions),
+            ("responses to non-root users", self.non_root_responses),
             ("reads after a deletion not yet in the database", self.reads_of_deletions),
             ("reads with sorting", self.sorted),
-            ("reads compared with the fast path or RangeStream", self.other_ways),
+            ("reads compared with the fast path or RangeStream", self.alternate_responses),
             ("member list requests", self.member_lists),
             ("reads with revision filters", self.filtered),
             ("nested transactions", self.nested_txns),
-            ("leadership transfers requested", self.moves_asked),
-            ("leadership transfers completed", self.moves_done),
-            ("peer URLs updated", self.readdressed),
+            ("leadership transfers requested", self.transfers_requested),
+            ("leadership transfers completed", self.transfers_completed),
+            ("peer URLs updated", self.peer_url_updates),
             ("clocks too fast or too slow", self.drifting),
-            ("messages stopped by a partition", self.carried.stopped),
-            ("messages lost", self.carried.lost),
-            ("messages lost with their stream", self.carried.broken),
-            ("messages duplicated", self.carried.doubled),
-            ("messages reordered", self.carried.overtaking),
-            ("messages late by seconds", self.carried.late),
-            ("messages on a slow link", self.carried.slow),
+            ("messages stopped by a partition", self.network.partitioned),
+            ("messages lost", self.network.lost),
+            ("messages lost with their stream", self.network.broken),
+            ("messages duplicated", self.network.duplicated),
+            ("messages reordered", self.network.reordered),
+            ("messages late by seconds", self.network.late),
+            ("messages on a slow link", self.network.slow),
             ("watch response fragments", self.fragments),
         ];
         let faults = FAULTS.map(|fault| (format!("fault {fault:?}"), self.faults.get(&fault).copied().unwrap_or(0)));
-        let watches = WISHES.iter().zip(self.watches).map(|((name, _), figure)| (*name, figure));
-        named.into_iter().chain(watches).map(|(name, figure)| (name.to_owned(), figure)).chain(faults)
+        let watches = WATCH_OPTIONS.iter().zip(self.watches).map(|((name, _), value)| (*name, value));
+        named.into_iter().chain(watches).map(|(name, value)| (name.to_owned(), value)).chain(faults)
     }
 }
 
@@ -417,7 +417,7 @@ impl std::fmt::Write for Digest {
 /// The length and last lines of a trace. Shared with the caller of a run, because a failed run drops its `World`.
 #[derive(Debug, Default)]
 struct Tail {
-    said: u64,
+    line_count: u64,
     now_us: u64,
     /// Maximum number of lines to keep.
     keep: usize,
@@ -434,20 +434,20 @@ impl Trace {
     }
 
     /// Adds the `Debug` representation of `value` to the trace hash.
-    fn mix_shown(&mut self, what: &impl std::fmt::Debug) {
+    fn mix_debug(&mut self, value: &impl std::fmt::Debug) {
         // Writing to a `Digest` cannot fail.
-        let _ = write!(self.hash, "{what:?}");
+        let _ = write!(self.hash, "{value:?}");
     }
 
-    fn say(&mut self, now_us: u64, what: impl FnOnce() -> String) {
+    fn log(&mut self, now_us: u64, message: impl FnOnce() -> String) {
         self.mix(&[now_us]);
         let mut tail = self.tail.borrow_mut();
-        tail.said += 1;
+        tail.line_count += 1;
         tail.now_us = now_us;
         if !self.verbose && tail.keep == 0 {
             return;
         }
-        let line = format!("{:>12.3} ms  {:.600}", now_us as f64 / 1000.0, what());
+        let line = format!("{:>12.3} ms  {:.600}", now_us as f64 / 1000.0, message());
         if self.verbose {
             println!("{line}");
         }
@@ -465,21 +465,21 @@ impl Trace {
 /// # Errors
 /// Returns a description of the failed check, or the panic message if a member panicked.
 pub fn run(seed: u64, verbose: bool) -> Result<Report, String> {
-    run_shaped(seed, verbose, |_| ())
+    run_configured(seed, verbose, |_| ())
 }
 
 /// Returns whether the cluster generated from `seed` has users and roles.
 pub fn has_users(seed: u64) -> bool {
-    plan::Plan::draw(&mut crate::rng::Rng::new(seed ^ world::SALT)).auth
+    plan::Plan::random(&mut crate::rng::Rng::new(seed ^ world::SALT)).auth
 }
 
 /// Like [`run`], but lets `configure` modify the generated plan first.
-fn run_shaped(seed: u64, verbose: bool, shape: impl FnOnce(&mut plan::Plan)) -> Result<Report, String> {
-    run_traced(seed, Trace::new(verbose, Rc::default()), shape)
+fn run_configured(seed: u64, verbose: bool, configure: impl FnOnce(&mut plan::Plan)) -> Result<Report, String> {
+    run_traced(seed, Trace::new(verbose, Rc::default()), configure)
 }
 
-fn run_traced(seed: u64, trace: Trace, shape: impl FnOnce(&mut plan::Plan)) -> Result<Report, String> {
-    let run = AssertUnwindSafe(|| World::new(seed, trace, shape).live());
+fn run_traced(seed: u64, trace: Trace, configure: impl FnOnce(&mut plan::Plan)) -> Result<Report, String> {
+    let run = AssertUnwindSafe(|| World::new(seed, trace, configure).run());
     std::panic::catch_unwind(run).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));

@@ -24,21 +24,21 @@ pub struct Net {
     slow_link: u64,
     /// Number of messages lost per thousand. `duplicated` and `late` use the same unit.
     lost: u64,
-    doubled: u64,
+    duplicated: u64,
     late: u64,
     reorder: bool,
-    pub tally: Tally,
+    pub stats: NetStats,
 }
 
 /// Counts of messages affected by each kind of network fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct NetStats {
     /// Messages dropped by a partition.
-    pub stopped: u64,
+    pub partitioned: u64,
     pub lost: u64,
-    pub doubled: u64,
+    pub duplicated: u64,
     /// Messages that arrived before a message that was sent earlier.
-    pub overtaking: u64,
+    pub reordered: u64,
     /// Messages delayed by up to several seconds.
     pub late: u64,
     /// Messages lost because their stream broke.
@@ -60,10 +60,10 @@ impl Net {
             slow: None,
             slow_link: plan.slow_link,
             lost: plan.lost,
-            doubled: plan.doubled,
+            duplicated: plan.duplicated,
             late: plan.late,
             reorder: plan.reorder,
-            tally: Tally::default(),
+            stats: NetStats::default(),
         }
     }
 
@@ -74,13 +74,13 @@ impl Net {
 
     /// Disables message faults and ends all partitions.
     pub fn heal(&mut self, now_us: u64) {
-        (self.lost, self.doubled, self.late, self.reorder) = (0, 0, 0, false);
+        (self.lost, self.duplicated, self.late, self.reorder) = (0, 0, 0, false);
         self.cut.values_mut().for_each(|until_us| *until_us = now_us);
-        self.mend(now_us);
+        self.restore_links(now_us);
     }
 
     /// Restores the links whose partition has expired.
-    pub fn mend(&mut self, now_us: u64) {
+    pub fn restore_links(&mut self, now_us: u64) {
         for (link, _) in self.cut.extract_if(.., |_, until_us| *until_us <= now_us) {
             self.changed_us.insert(link, now_us);
         }
@@ -103,7 +103,7 @@ impl Net {
     /// Returns whether the link's stream broke while a message sent at `sent_us` was in flight.
     pub fn is_lost(&mut self, link: (u64, u64), sent_us: u64) -> bool {
         let lost = self.broken_us.get(&link).is_some_and(|broken_us| sent_us <= *broken_us);
-        self.tally.broken += u64::from(lost);
+        self.stats.broken += u64::from(lost);
         lost
     }
 
@@ -118,20 +118,20 @@ impl Net {
     }
 
     /// Decides if and when a message arrives. If `once` is set, the message uses a connection without retries and is never duplicated or stalled.
-    pub fn carry(&mut self, rng: &mut Rng, now_us: u64, link: (u64, u64), once: bool) -> Arrivals {
+    pub fn transmit(&mut self, rng: &mut Rng, now_us: u64, link: (u64, u64), once: bool) -> Arrivals {
         if self.cut.contains_key(&link) {
-            self.tally.stopped += 1;
+            self.stats.partitioned += 1;
             return Vec::new();
         }
         if rng.below(1000) < self.lost {
-            self.tally.lost += 1;
+            self.stats.lost += 1;
             return Vec::new();
         }
-        let copies = if !once && rng.below(1000) < self.doubled { 2 } else { 1 };
-        self.tally.doubled += copies - 1;
+        let copies = if !once && rng.below(1000) < self.duplicated { 2 } else { 1 };
+        self.stats.duplicated += copies - 1;
         let mut arrivals: Arrivals = (0..copies).map(|_| self.arrival(rng, now_us, link)).collect();
         if !once && self.late > 0 && rng.below(1000) < self.late {
-            self.tally.late += 1;
+            self.stats.late += 1;
             arrivals[0] += rng.below(LATE_US);
         }
         arrivals
@@ -140,11 +140,11 @@ impl Net {
     fn arrival(&mut self, rng: &mut Rng, now_us: u64, link: (u64, u64)) -> u64 {
         let (low, high) = self.delay_us;
         let slow = self.slow == Some(link) || self.slow == Some((link.1, link.0));
-        self.tally.slow += u64::from(slow);
+        self.stats.slow += u64::from(slow);
         let at = now_us + (low + rng.below(high - low + 1)) * if slow { self.slow_link } else { 1 };
         let last = self.last_us.entry(link).or_default();
         if self.reorder {
-            self.tally.overtaking += u64::from(at < *last);
+            self.stats.reordered += u64::from(at < *last);
             *last = at.max(*last);
             return at;
         }

@@ -8,18 +8,18 @@
 //! ```
 //! A crash discards the effects of steps and syncs in progress. It can leave a backend job not started, interrupted at any disk operation, or durable but not yet reported to the member.
 
-use super::images::Sending;
+use super::db_snapshots::DbSnapshotTransfer;
 use super::plan::Plan;
-use super::readers::Reading;
-use super::shadow::Shadow;
+use super::readers::PendingRead;
+use super::shadow_wal::ShadowWal;
 use crate::model::{MAX_LEARNERS, MIN_LEASE_TTL};
 use crate::ops::REQUEST_BYTES_MAX;
 use crate::rng::Rng;
 use crate::streams::Streams;
 use api::raft::Message;
 use disk::{SimDisk, SimOptions};
-use server::member::{Beginning, BootConfig, CheckpointDone, CheckpointJob, Choices, Config, Founder, JobKind};
-use server::{Fatal, LogTask, LogWriter, Logged, Member, Output, Policy, Request, Who};
+use server::member::{InitialCluster, BootConfig, FlushDone, FlushJob, Tuning, Config, InitialMember, JobKind};
+use server::{Fatal, WalTask, WalWriter, WalSynced, Member, Output, Policy, Request, Principal};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use store::Applied;
@@ -31,12 +31,12 @@ const COMPACTION_PAUSE_MS: u64 = 10;
 
 /// Identifies the recipient of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ticket {
+pub enum Responder {
     Client(u64),
     /// Another member, which forwarded the request for its client.
     Forwarded {
         from: u64,
-        life: u64,
+        incarnation: u64,
         id: u64,
     },
 }
@@ -44,12 +44,12 @@ pub enum Ticket {
 /// An input to a member's core.
 #[derive(Debug)]
 pub enum Input {
-    Call(Ticket, Who, Request),
+    Call(Responder, Principal, Request),
     Raft(Message),
     Unreachable(u64),
     Snapshot { to: u64, arrived: bool },
-    Checkpointed(Box<CheckpointDone>),
-    Logged(Logged),
+    Flushed(Box<FlushDone>),
+    Logged(WalSynced),
     Versions(BTreeMap<u64, Option<String>>),
 }
 
@@ -57,27 +57,27 @@ pub enum Input {
 #[derive(Debug)]
 pub struct Effects {
     pub messages: Vec<Message>,
-    pub tasks: Vec<LogTask>,
-    pub outputs: Vec<Output<Ticket>>,
+    pub tasks: Vec<WalTask>,
+    pub outputs: Vec<Output<Responder>>,
 }
 
 /// A running member.
 pub struct Process {
-    pub member: Member<Ticket>,
-    pub log: LogWriter,
+    pub member: Member<Responder>,
+    pub wal: WalWriter,
     pub inbox: VecDeque<Input>,
     /// Whether a step is in progress.
     pub busy: bool,
     /// Tasks waiting for the WAL writer to become idle.
-    pub queued: Vec<LogTask>,
+    pub queued: Vec<WalTask>,
     pub writing: bool,
-    pub job: Option<Box<CheckpointJob>>,
+    pub job: Option<Box<FlushJob>>,
     /// The kind of the backend job in progress.
     pub job_kind: Option<JobKind>,
     /// Database snapshots being streamed to clients.
-    pub images: Vec<Sending>,
+    pub db_snapshots: Vec<DbSnapshotTransfer>,
     /// Reads in progress, by call ID.
-    pub readings: BTreeMap<u64, Reading>,
+    pub pending_reads: BTreeMap<u64, PendingRead>,
     /// The newest published state.
     pub visible: Arc<Applied>,
     /// Time of the core's next scheduled step.
@@ -89,7 +89,7 @@ pub struct Process {
 pub struct Node {
     pub id: u64,
     pub disk: SimDisk,
-    founders: Vec<Founder>,
+    initial_members: Vec<InitialMember>,
     /// Clock drift relative to simulation time, in parts per million. Positive means fast.
     pub drift_ppm: i64,
     /// Wall-clock time of each process start.
@@ -98,7 +98,7 @@ pub struct Node {
     pub jumped_ms: u64,
     pub process: Option<Process>,
     /// Incremented at each process start, so that events for an earlier process can be ignored.
-    pub life: u64,
+    pub incarnation: u64,
     /// Time until which the process is paused.
     pub paused_until_us: u64,
     /// The slow-disk fault as (maximum extra sync latency, end time), in microseconds.
@@ -106,23 +106,23 @@ pub struct Node {
     /// Whether a disk fault has been injected and may trigger.
     pub armed: bool,
     /// A full-disk fault to inject when the next flush starts writing, as (free bytes, duration in microseconds).
-    pub fills_up: Option<(u64, u64)>,
+    pub pending_full_disk: Option<(u64, u64)>,
     /// Whether corruption has been injected into this machine's files.
-    pub rotten: bool,
-    pub shadow: Shadow,
+    pub corrupted: bool,
+    pub shadow: ShadowWal,
     /// Index of the latest raft snapshot that is durably recorded in the WAL.
-    pub recorded: u64,
+    pub snapshot_index: u64,
     /// Index up to which applied entries are durable in the backend.
-    pub checkpointed: u64,
+    pub flushed_index: u64,
     /// The value that `flushed_index` will have when the current job completes.
-    pub checkpointing: u64,
+    pub flushing_index: u64,
     /// The consistent index that the latest process found in the backend at startup and relied on.
-    pub stood_on: u64,
+    pub startup_index: u64,
     /// Whether a killed process left a backend commit that it had not confirmed as durable.
-    pub doubtful: bool,
+    pub unconfirmed_flush: bool,
     pub streams: Option<Streams>,
     /// Whether a database snapshot has been received but not yet installed.
-    pub received: bool,
+    pub install_pending: bool,
     /// Kind and completion time of the last backend job.
     pub last_job: Option<(JobKind, u64)>,
 }
@@ -131,35 +131,35 @@ pub fn peer_url(id: u64) -> String {
     format!("http://10.0.{}.{}:2380", id >> 8 & 0xff, id & 0xff)
 }
 
-pub fn founder(id: u64) -> Founder {
-    Founder { id, name: format!("m{id}"), peer_urls: vec![peer_url(id)] }
+pub fn initial_member(id: u64) -> InitialMember {
+    InitialMember { id, name: format!("m{id}"), peer_urls: vec![peer_url(id)] }
 }
 
 impl Node {
-    pub fn new(id: u64, founders: Vec<Founder>, rng: &mut Rng, plan: &Plan) -> Node {
+    pub fn new(id: u64, initial_members: Vec<InitialMember>, rng: &mut Rng, plan: &Plan) -> Node {
         let drift = plan.drift_ppm as i64;
         Node {
             id,
-            disk: SimDisk::new(SimOptions { seed: rng.draw(), capacity: u64::MAX }),
-            founders,
+            disk: SimDisk::new(SimOptions { seed: rng.next_u64(), capacity: u64::MAX }),
+            initial_members,
             drift_ppm: rng.below(2 * plan.drift_ppm + 1) as i64 - drift,
             started_ms: BTreeSet::new(),
             jumped_ms: 0,
             process: None,
-            life: 0,
+            incarnation: 0,
             paused_until_us: 0,
             slow: (0, 0),
             armed: false,
-            fills_up: None,
-            rotten: false,
-            shadow: Shadow::default(),
-            recorded: 0,
-            checkpointed: 0,
-            checkpointing: 0,
-            stood_on: 0,
-            doubtful: false,
+            pending_full_disk: None,
+            corrupted: false,
+            shadow: ShadowWal::default(),
+            snapshot_index: 0,
+            flushed_index: 0,
+            flushing_index: 0,
+            startup_index: 0,
+            unconfirmed_flush: false,
             streams: None,
-            received: false,
+            install_pending: false,
             last_job: None,
         }
     }
@@ -171,7 +171,7 @@ impl Node {
     }
 
     /// Returns the delay in microseconds until this machine's clock reaches `at_ms`, ignoring further drift.
-    pub fn world_us(&self, at_ms: u64, now_us: u64) -> u64 {
+    pub fn delay_until_us(&self, at_ms: u64, now_us: u64) -> u64 {
         at_ms.saturating_sub(self.clock_ms(now_us)) * 1000
     }
 
@@ -185,23 +185,23 @@ impl Node {
         while !self.started_ms.insert(config.wall_ms) {
             config.wall_ms += 1;
         }
-        let (mut member, log, _warnings) = Member::boot(config)?;
+        let (mut member, wal, _warnings) = Member::boot(config)?;
         let mut effects = effects(&mut member);
         // Drop the intermediate states of WAL replay, because clients only see the state after startup.
         effects.outputs.retain(|output| !matches!(output, Output::Published { .. }));
         let visible = member.applied().clone();
-        self.life += 1;
+        self.incarnation += 1;
         self.process = Some(Process {
             member,
-            log,
+            wal,
             inbox: VecDeque::new(),
             busy: false,
             queued: Vec::new(),
             writing: false,
             job: None,
             job_kind: None,
-            images: Vec::new(),
-            readings: BTreeMap::new(),
+            db_snapshots: Vec::new(),
+            pending_reads: BTreeMap::new(),
             visible,
             wake_us: None,
             started_us: now_us,
@@ -215,17 +215,17 @@ impl Node {
     }
 
     /// Returns the entries, term and vote that the process recovered from its WAL.
-    pub fn found(&self) -> Shadow {
-        let Some(process) = &self.process else { return Shadow::default() };
+    pub fn recovered_wal(&self) -> ShadowWal {
+        let Some(process) = &self.process else { return ShadowWal::default() };
         let storage = process.member.raft().storage();
         let (first, last) = (storage.first_index(), storage.last_index());
         let state = process.member.raft().basic_status().hard_state;
-        Shadow::found(first - 1, storage.entries(first, last + 1, u64::MAX), (state.term, state.vote))
+        ShadowWal::recovered(first - 1, storage.entries(first, last + 1, u64::MAX), (state.term, state.vote))
     }
 
     fn boot_config(&self, now_us: u64, rng: &mut Rng, plan: &Plan) -> BootConfig {
         let now_ms = self.clock_ms(now_us);
-        let off_ms = if plan.time_of_day_off_ms > 0 { rng.below(plan.time_of_day_off_ms) } else { 0 };
+        let off_ms = if plan.wall_clock_skew_ms > 0 { rng.below(plan.wall_clock_skew_ms) } else { 0 };
         BootConfig {
             disk: self.disk.shared(),
             data_dir: "/data".into(),
@@ -233,10 +233,10 @@ impl Node {
             wal: wal::WalOptions { segment_bytes: plan.segment_bytes, ..wal::WalOptions::default() },
             store: store_options(plan),
             member: self.member_config(rng, plan),
-            initial: Ok(Beginning { cluster_id: CLUSTER_ID, id: self.id, founders: self.founders.clone() }),
+            initial: Ok(InitialCluster { cluster_id: CLUSTER_ID, id: self.id, members: self.initial_members.clone() }),
             force_new_cluster: None,
             now_ms,
-            wall_ms: 1_700_000_000_000 + now_ms + off_ms - plan.time_of_day_off_ms / 2,
+            wall_ms: 1_700_000_000_000 + now_ms + off_ms - plan.wall_clock_skew_ms / 2,
         }
     }
 
@@ -247,7 +247,7 @@ impl Node {
             tick_ms: TICK_MS,
             election_ticks: ELECTION_TICKS,
             pre_vote: plan.pre_vote,
-            seed: rng.draw(),
+            seed: rng.next_u64(),
             snapshot_count: plan.snapshot_count,
             catchup_entries: plan.catchup_entries,
             release_entries: plan.release_entries,
@@ -263,10 +263,10 @@ impl Node {
             compaction_sleep_ms: COMPACTION_PAUSE_MS,
             strict_reconfig_check: true,
             lease_checkpoint_ms: plan.lease_checkpoint_ms,
-            choices: Choices { keys_at_once: plan.keys_at_once, ..Choices::default() },
-            checkpoint_bytes: plan.checkpoint_bytes,
-            checkpoint_ms: plan.checkpoint_ms,
-            unwritten_bytes: plan.unwritten_bytes,
+            tuning: Tuning { deletes_per_step: plan.keys_per_step, ..Tuning::default() },
+            flush_bytes: plan.flush_bytes,
+            flush_interval_ms: plan.flush_ms,
+            max_unwritten_bytes: plan.unflushed_bytes,
         }
     }
 }
@@ -282,15 +282,15 @@ pub fn store_options(plan: &Plan) -> store::Options {
     }
 }
 
-fn effects(member: &mut Member<Ticket>) -> Effects {
+fn effects(member: &mut Member<Responder>) -> Effects {
     let mut outputs = Vec::new();
     member.take_outputs(&mut outputs);
-    Effects { messages: member.take_messages(), tasks: member.take_log_tasks(), outputs }
+    Effects { messages: member.take_messages(), tasks: member.take_wal_tasks(), outputs }
 }
 
 impl Process {
     /// Returns whether some committed entries are not yet in the published state.
-    pub fn has_to_apply(&self) -> bool {
+    pub fn has_unapplied(&self) -> bool {
         self.member.raft().basic_status().hard_state.commit > self.visible.index()
     }
 
@@ -298,25 +298,25 @@ impl Process {
     ///
     /// # Errors
     /// Fails if the disk failed or the state is corrupt.
-    pub fn turn(&mut self, now_ms: u64, active: BTreeMap<u64, u64>) -> Result<Effects, Fatal> {
+    pub fn step(&mut self, now_ms: u64, active: BTreeMap<u64, u64>) -> Result<Effects, Fatal> {
         self.member.set_active(active);
         for input in std::mem::take(&mut self.inbox) {
-            self.hear(now_ms, input)?;
+            self.handle_input(now_ms, input)?;
         }
         self.member.tick(now_ms);
-        self.member.turn()?;
+        self.member.step()?;
         Ok(effects(&mut self.member))
     }
 
-    fn hear(&mut self, now_ms: u64, input: Input) -> Result<(), Fatal> {
+    fn handle_input(&mut self, now_ms: u64, input: Input) -> Result<(), Fatal> {
         let member = &mut self.member;
         match input {
-            Input::Call(ticket, who, request) => member.call_as(now_ms, ticket, &who, request),
+            Input::Call(responder, principal, request) => member.call_as(now_ms, responder, &principal, request),
             Input::Raft(message) => member.receive(message),
             Input::Unreachable(peer) => member.report_unreachable(peer),
             Input::Snapshot { to, arrived } => member.report_snapshot(to, arrived),
-            Input::Checkpointed(done) => return member.checkpointed(now_ms, *done),
-            Input::Logged(done) => member.logged(done),
+            Input::Flushed(done) => return member.on_flush_done(now_ms, *done),
+            Input::Logged(done) => member.on_wal_synced(done),
             Input::Versions(versions) => member.peer_versions(&versions),
         }
         Ok(())

@@ -58,13 +58,13 @@ pub struct Plan {
     /// Average interval between faults.
     pub fault_every_us: u64,
     /// Whether half of all faults target the current leader.
-    pub at_leaders: bool,
+    pub target_leaders: bool,
     /// Maximum duration of a fault.
-    pub fault_lasts_us: u64,
+    pub max_fault_us: u64,
     /// Average interval between client requests.
-    pub ask_every_us: u64,
+    pub request_every_us: u64,
     /// Number of client requests to send before the liveness phase.
-    pub asks: u64,
+    pub requests: u64,
     /// Whether the operator adds, promotes and removes members.
     pub reconfigure: bool,
     /// A cluster of two voters may lose one of them. That is safe only without faults and message loss: the remaining
@@ -74,11 +74,11 @@ pub struct Plan {
     /// Percentage of client requests that are defragmentations.
     pub defragments: u64,
     /// Percentage of client requests that download a database snapshot.
-    pub images: u64,
+    pub db_snapshots: u64,
     pub delay_us: (u64, u64),
     /// Number of messages lost per thousand.
     pub lost: u64,
-    pub doubled: u64,
+    pub duplicated: u64,
     /// Whether messages may be delivered out of order.
     pub reorder: bool,
     pub sync_us: (u64, u64),
@@ -94,13 +94,13 @@ pub struct Plan {
     pub catchup_entries: u64,
     pub release_entries: u64,
     pub release_delay_ms: u64,
-    pub checkpoint_bytes: usize,
-    pub checkpoint_ms: u64,
+    pub flush_bytes: usize,
+    pub flush_ms: u64,
     /// Maximum delay before a flush or other backend job starts.
     pub job_delay_us: u64,
     pub compaction_batch: usize,
     /// Maximum number of keys that a request deletes in one step.
-    pub keys_at_once: usize,
+    pub keys_per_step: usize,
     /// Retention period for auto-compaction, in milliseconds. 0 disables it.
     pub auto_compaction_ms: u64,
     pub quota: i64,
@@ -111,13 +111,13 @@ pub struct Plan {
     /// Whether clients toggle the CORRUPT alarm. Requires long lease TTLs because, as in Go etcd, the alarm prevents expired leases from being revoked, and renewing such a lease blocks.
     pub corrupt: bool,
     /// Whether watch clients move between members.
-    pub roam: bool,
+    pub move_watchers: bool,
     /// Memory used by unflushed changes at which members reject proposals, in bytes.
-    pub unwritten_bytes: usize,
+    pub unflushed_bytes: usize,
     /// Range of the wall-clock error, in milliseconds. A new error is chosen at each process start.
-    pub time_of_day_off_ms: u64,
+    pub wall_clock_skew_ms: u64,
     /// Whether members' peer URLs are updated.
-    pub readdress: bool,
+    pub update_peer_urls: bool,
     /// Backend page size, in bytes.
     pub page_size: u32,
     /// Number of responses that can be queued for a watch client before its watchers fall behind.
@@ -127,39 +127,39 @@ pub struct Plan {
     /// Number of messages per thousand that are delayed by up to several seconds.
     pub late: u64,
     /// Number of messages per thousand that are also delivered to the wrong member.
-    pub astray: u64,
+    pub misdelivered: u64,
     /// WAL segment size, in bytes.
     pub segment_bytes: u64,
 }
 
 impl Plan {
-    pub fn draw(rng: &mut Rng) -> Plan {
+    pub fn random(rng: &mut Rng) -> Plan {
         // Newer options use a separate generator, so that adding one does not change the rest of an existing seed's plan.
-        let mut more = Rng::new(rng.clone().draw());
+        let mut extra_rng = Rng::new(rng.clone().next_u64());
         let later = [Fault::FullDisk, Fault::Rot, Fault::Jump];
         let faults = FAULTS.into_iter().filter(|fault| !later.contains(fault) && rng.one_in(3)).collect();
         let mut plan = Plan {
             members: [1, 3, 3, 3, 4, 5, 5][rng.below(7) as usize],
             faults,
             fault_every_us: [300_000, 1_000_000, 5_000_000][rng.below(3) as usize],
-            at_leaders: rng.one_in(3),
-            fault_lasts_us: [500_000, 3_000_000, 12_000_000][rng.below(3) as usize],
-            ask_every_us: [3_000, 10_000, 40_000][rng.below(3) as usize],
-            asks: 1000 + rng.below(1000),
+            target_leaders: rng.one_in(3),
+            max_fault_us: [500_000, 3_000_000, 12_000_000][rng.below(3) as usize],
+            request_every_us: [3_000, 10_000, 40_000][rng.below(3) as usize],
+            requests: 1000 + rng.below(1000),
             reconfigure: rng.one_in(3),
             shrink_to_one: false,
             move_leader: rng.one_in(3),
             defragments: 1,
-            images: rng.below(2),
+            db_snapshots: rng.below(2),
             delay_us: [(50, 200), (100, 5_000), (1_000, 40_000)][rng.below(3) as usize],
             lost: if rng.one_in(3) { rng.below(100) } else { 0 },
-            doubled: if rng.one_in(3) { rng.below(100) } else { 0 },
+            duplicated: if rng.one_in(3) { rng.below(100) } else { 0 },
             reorder: rng.one_in(2),
             sync_us: [(50, 300), (200, 3_000), (1_000, 60_000)][rng.below(3) as usize],
             drift_ppm: if rng.one_in(2) { rng.below(20_000) } else { 0 },
             pre_vote: !rng.one_in(4),
             // Keep lease checkpoints infrequent, so that all members are sometimes at the same index.
-            lease_checkpoint_ms: rng.one_in(2).then(|| 10_000 + more.below(20_000)),
+            lease_checkpoint_ms: rng.one_in(2).then(|| 10_000 + extra_rng.below(20_000)),
             streams: rng.below(4),
             ttl: [(1, 6), (2, 60), (500, 4000)][rng.below(3) as usize],
             big_values: rng.one_in(4),
@@ -167,53 +167,53 @@ impl Plan {
             catchup_entries: 1 + rng.below(30),
             release_entries: 1 + rng.below(100),
             release_delay_ms: [500, 5_000, 30_000][rng.below(3) as usize],
-            checkpoint_bytes: 1 << (10 + rng.below(6)),
-            checkpoint_ms: 200 + rng.below(2000),
+            flush_bytes: 1 << (10 + rng.below(6)),
+            flush_ms: 200 + rng.below(2000),
             job_delay_us: [10_000, 100_000, 1_000_000][rng.below(3) as usize],
             compaction_batch: 1 + rng.below(8) as usize,
-            keys_at_once: usize::MAX,
+            keys_per_step: usize::MAX,
             auto_compaction_ms: 0,
             quota: if rng.one_in(8) { 100_000 + rng.below(200_000) as i64 } else { 0 },
-            auth: more.one_in(3),
-            downgrade: more.one_in(4),
+            auth: extra_rng.one_in(3),
+            downgrade: extra_rng.one_in(4),
             corrupt: false,
-            roam: more.one_in(2),
-            unwritten_bytes: usize::MAX,
-            time_of_day_off_ms: 0,
-            readdress: false,
+            move_watchers: extra_rng.one_in(2),
+            unflushed_bytes: usize::MAX,
+            wall_clock_skew_ms: 0,
+            update_peer_urls: false,
             page_size: 4096,
             outbox: OUTBOX_MAX,
             slow_link: 1,
             late: 0,
-            astray: 0,
+            misdelivered: 0,
             segment_bytes: 0,
         };
         // A corrupted member gets replaced, which could lose the quorum if other membership changes ran concurrently.
-        if more.one_in(4) && plan.members >= 3 && !plan.reconfigure {
+        if extra_rng.one_in(4) && plan.members >= 3 && !plan.reconfigure {
             plan.faults.push(Fault::Rot);
         }
-        if more.one_in(6) {
+        if extra_rng.one_in(6) {
             plan.faults.push(Fault::Jump);
         }
-        plan.time_of_day_off_ms = [0, 0, 0, 3_600_000][more.below(4) as usize];
-        if more.one_in(6) {
-            plan.unwritten_bytes = plan.checkpoint_bytes * (1 + more.below(4) as usize);
+        plan.wall_clock_skew_ms = [0, 0, 0, 3_600_000][extra_rng.below(4) as usize];
+        if extra_rng.one_in(6) {
+            plan.unflushed_bytes = plan.flush_bytes * (1 + extra_rng.below(4) as usize);
         }
-        plan.readdress = more.one_in(4);
-        plan.page_size = [4096, 4096, 1024, 16_384][more.below(4) as usize];
-        plan.outbox = [OUTBOX_MAX, OUTBOX_MAX, 1, 10][more.below(4) as usize];
-        plan.slow_link = if more.one_in(4) { 10 } else { 1 };
-        plan.auto_compaction_ms = if more.one_in(4) { 1000 + more.below(9000) } else { 0 };
+        plan.update_peer_urls = extra_rng.one_in(4);
+        plan.page_size = [4096, 4096, 1024, 16_384][extra_rng.below(4) as usize];
+        plan.outbox = [OUTBOX_MAX, OUTBOX_MAX, 1, 10][extra_rng.below(4) as usize];
+        plan.slow_link = if extra_rng.one_in(4) { 10 } else { 1 };
+        plan.auto_compaction_ms = if extra_rng.one_in(4) { 1000 + extra_rng.below(9000) } else { 0 };
         // As in Go etcd, an auto-compaction rejected by the CORRUPT alarm is retried forever, so the cluster would never become idle.
-        plan.corrupt = more.one_in(3) && plan.ttl.0 >= 500 && plan.auto_compaction_ms == 0;
-        plan.late = if more.one_in(2) && plan.reorder { 1 + more.below(20) } else { 0 };
-        if more.one_in(4) {
+        plan.corrupt = extra_rng.one_in(3) && plan.ttl.0 >= 500 && plan.auto_compaction_ms == 0;
+        plan.late = if extra_rng.one_in(2) && plan.reorder { 1 + extra_rng.below(20) } else { 0 };
+        if extra_rng.one_in(4) {
             plan.faults.push(Fault::FullDisk);
         }
-        plan.keys_at_once = [usize::MAX, 1, 2, 5][more.below(4) as usize];
-        plan.astray = if more.one_in(8) { 1 + more.below(50) } else { 0 };
-        plan.segment_bytes = [8 << 10, 16 << 10, 16 << 10, 64 << 10][more.below(4) as usize];
-        if more.one_in(25) {
+        plan.keys_per_step = [usize::MAX, 1, 2, 5][extra_rng.below(4) as usize];
+        plan.misdelivered = if extra_rng.one_in(8) { 1 + extra_rng.below(50) } else { 0 };
+        plan.segment_bytes = [8 << 10, 16 << 10, 16 << 10, 64 << 10][extra_rng.below(4) as usize];
+        if extra_rng.one_in(25) {
             plan.allow_shrinking_to_one();
         }
         plan
@@ -225,6 +225,6 @@ impl Plan {
         self.faults.clear();
         (self.lost, self.late, self.slow_link) = (0, 0, 1);
         // Members refuse reconfiguration during their first five seconds, so the clients must last longer than that.
-        self.ask_every_us = 40_000;
+        self.request_every_us = 40_000;
     }
 }

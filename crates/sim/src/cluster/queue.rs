@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 #[derive(Debug)]
 pub struct Queue<E> {
     events: BTreeMap<(u64, u64), E>,
-    planned: u64,
+    sequence: u64,
     now_us: u64,
 }
 
 impl<E> Default for Queue<E> {
     fn default() -> Self {
-        Queue { events: BTreeMap::new(), planned: 0, now_us: 0 }
+        Queue { events: BTreeMap::new(), sequence: 0, now_us: 0 }
     }
 }
 
@@ -22,9 +22,9 @@ impl<E> Queue<E> {
     }
 
     /// Schedules `event` to occur `delay_us` microseconds from now.
-    pub fn after(&mut self, delay_us: u64, event: E) {
-        self.planned += 1;
-        self.events.insert((self.now_us + delay_us, self.planned), event);
+    pub fn schedule(&mut self, delay_us: u64, event: E) {
+        self.sequence += 1;
+        self.events.insert((self.now_us + delay_us, self.sequence), event);
     }
 
     /// Removes the next event due by `until_us` and advances the clock to it. If there is none, advances the clock to `until_us`.

@@ -3,7 +3,7 @@
 //! Each scenario adjusts a seed's plan to make the bug's trigger condition likely, and names a counter that shows that it occurred.
 
 use super::plan::{Fault, Plan};
-use super::{Report, run_shaped};
+use super::{Report, run_configured};
 
 /// A simulation setup that targets one known bug.
 pub struct Scenario {
@@ -11,9 +11,9 @@ pub struct Scenario {
     pub name: &'static str,
     /// A description of the original bug.
     pub bug: &'static str,
-    pub(super) shape: fn(&mut Plan),
+    pub(super) configure: fn(&mut Plan),
     /// Returns how often the bug's trigger condition occurred in a run.
-    happened: fn(&Report) -> u64,
+    trigger_count: fn(&Report) -> u64,
 }
 
 impl Scenario {
@@ -22,21 +22,21 @@ impl Scenario {
     /// # Errors
     /// Returns a description of the failed check.
     pub fn run(&self, seed: u64, verbose: bool) -> Result<u64, String> {
-        run_shaped(seed, verbose, self.shape).map(|report| (self.happened)(&report))
+        run_configured(seed, verbose, self.configure).map(|report| (self.trigger_count)(&report))
     }
 }
 
 /// Resets the plan to a fast-running baseline without faults or optional features.
-fn bare(plan: &mut Plan) {
+fn baseline(plan: &mut Plan) {
     plan.faults.clear();
     plan.fault_every_us = 1_000_000;
-    plan.fault_lasts_us = 3_000_000;
-    plan.ask_every_us = 10_000;
+    plan.max_fault_us = 3_000_000;
+    plan.request_every_us = 10_000;
     (plan.reconfigure, plan.shrink_to_one) = (false, false);
     plan.move_leader = false;
     (plan.quota, plan.auto_compaction_ms, plan.corrupt) = (0, 0, false);
-    (plan.auth, plan.downgrade, plan.roam, plan.readdress) = (false, false, false, false);
-    (plan.slow_link, plan.late, plan.astray) = (1, 0, 0);
+    (plan.auth, plan.downgrade, plan.move_watchers, plan.update_peer_urls) = (false, false, false, false);
+    (plan.slow_link, plan.late, plan.misdelivered) = (1, 0, 0);
     plan.segment_bytes = 16 << 10;
     plan.members = plan.members.max(3);
     plan.snapshot_count = 10;
@@ -45,389 +45,389 @@ fn bare(plan: &mut Plan) {
     plan.release_delay_ms = 500;
 }
 
-fn with(plan: &mut Plan, faults: &[Fault]) {
-    bare(plan);
+fn with_faults(plan: &mut Plan, faults: &[Fault]) {
+    baseline(plan);
     plan.faults = faults.to_vec();
 }
 
 /// Configures partitions that repeatedly make followers lag enough to need a database snapshot.
-fn falling_behind(plan: &mut Plan) {
-    with(plan, &[Fault::Isolate, Fault::Split]);
+fn lagging_followers(plan: &mut Plan) {
+    with_faults(plan, &[Fault::Isolate, Fault::Split]);
     plan.fault_every_us = 500_000;
-    plan.ask_every_us = 3_000;
+    plan.request_every_us = 3_000;
     plan.catchup_entries = 1;
     plan.release_entries = 5;
-    plan.asks = 4000;
+    plan.requests = 4000;
 }
 
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "t01_killed_between_commit_and_apply",
         bug: "3.5.0–2: the consistent index was saved before its entry was applied",
-        shape: |plan| {
-            with(plan, &[Fault::Kill, Fault::Power]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Kill, Fault::Power]);
             plan.fault_every_us = 300_000;
             // With slow syncs, peers often persist an entry first, so it is committed before this member can apply it.
             plan.sync_us = (1_000, 60_000);
         },
-        happened: |report| report.cut_applying,
+        trigger_count: |report| report.crashes_before_apply,
     },
     Scenario {
         name: "t02_crashed_while_a_database_is_installed",
         bug: "the snapshot's consistent index was overwritten by the old one",
-        shape: |plan| {
-            falling_behind(plan);
+        configure: |plan| {
+            lagging_followers(plan);
             plan.faults = vec![Fault::Isolate, Fault::Kill, Fault::Power, Fault::BadDisk];
-            plan.fault_lasts_us = 800_000;
+            plan.max_fault_us = 800_000;
             plan.job_delay_us = 3_000_000;
         },
-        happened: |report| report.cut_installing,
+        trigger_count: |report| report.crashes_in_install,
     },
     Scenario {
         name: "t03_crashed_while_defragmenting",
         bug: "3.5: the commit hook ran against the wrong backend",
-        shape: |plan| {
-            with(plan, &[Fault::Kill, Fault::Power, Fault::BadDisk]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Kill, Fault::Power, Fault::BadDisk]);
             plan.fault_every_us = 300_000;
             plan.defragments = 10;
         },
-        happened: |report| report.cut_defragmenting,
+        trigger_count: |report| report.crashes_in_defrag,
     },
     Scenario {
         name: "t04_a_database_comes_while_defragmenting",
         bug: "≤ 3.6.4: the backend was swapped while it was rewritten",
-        shape: |plan| {
-            falling_behind(plan);
-            plan.fault_lasts_us = 1_000_000;
+        configure: |plan| {
+            lagging_followers(plan);
+            plan.max_fault_us = 1_000_000;
             plan.defragments = 20;
             plan.job_delay_us = 300_000;
         },
-        happened: |report| report.installed_after_defragmenting,
+        trigger_count: |report| report.installed_after_defragmenting,
     },
     Scenario {
         name: "t05_a_transaction_fails_at_one_of_its_operations",
         bug: "a write transaction was applied in part",
-        shape: bare,
-        happened: |report| report.failed_txns,
+        configure: baseline,
+        trigger_count: |report| report.failed_txns,
     },
     Scenario {
         name: "t06_a_transaction_reads_a_compacted_revision",
         bug: "< 3.7: members other than the proposer skipped the range and its revision check",
-        shape: |plan| {
-            with(plan, &[Fault::Kill]);
-            plan.asks = 3000;
+        configure: |plan| {
+            with_faults(plan, &[Fault::Kill]);
+            plan.requests = 3000;
         },
-        happened: |report| report.compacted_txns,
+        trigger_count: |report| report.compacted_txns,
     },
     Scenario {
         name: "t07_users_change_while_databases_come",
         bug: "auth revisions differed after a snapshot or a restart",
-        shape: |plan| {
-            falling_behind(plan);
+        configure: |plan| {
+            lagging_followers(plan);
             plan.auth = true;
         },
-        happened: |report| report.installed_users,
+        trigger_count: |report| report.installs_changing_auth,
     },
     Scenario {
         name: "t08_permissions_change_while_requests_are_under_way",
         bug: "revocations were checked by some members, not by others",
-        shape: |plan| {
-            with(plan, &[Fault::Isolate, Fault::Pause, Fault::Kill]);
-            (plan.auth, plan.roam, plan.streams) = (true, true, 3);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Isolate, Fault::Pause, Fault::Kill]);
+            (plan.auth, plan.move_watchers, plan.streams) = (true, true, 3);
             plan.ttl = (1, 6);
-            plan.asks = 3000;
+            plan.requests = 3000;
         },
-        happened: |report| {
-            let refused = report.outdated.min(report.forbidden_at_apply).min(report.forbidden_watches);
+        trigger_count: |report| {
+            let refused = report.old_auth_revisions.min(report.forbidden_at_apply).min(report.forbidden_watches);
             refused.min(report.expired)
         },
     },
     Scenario {
         name: "b01_the_newest_meta_page_rots",
         bug: "bbolt: falling back to the previous meta page reads pages that were overwritten",
-        shape: |plan| {
-            with(plan, &[Fault::Rot, Fault::Kill, Fault::Power]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Rot, Fault::Kill, Fault::Power]);
             plan.fault_every_us = 300_000;
-            plan.checkpoint_ms = 100;
-            plan.checkpoint_bytes = 1 << 10;
+            plan.flush_ms = 100;
+            plan.flush_bytes = 1 << 10;
             plan.snapshot_count = 1000;
         },
-        happened: |report| report.rotted[2],
+        trigger_count: |report| report.corrupted_files[2],
     },
     Scenario {
         name: "b02_killed_before_a_meta_page_is_durable",
         bug: "a restarted process overwrites pages that the last durable meta page needs, then power is lost",
-        shape: |plan| {
-            with(plan, &[Fault::BadDisk]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::BadDisk]);
             plan.members = 1;
             plan.fault_every_us = 100_000;
-            plan.fault_lasts_us = 50_000;
+            plan.max_fault_us = 50_000;
             plan.sync_us = (50, 300);
-            plan.checkpoint_ms = 20;
-            plan.checkpoint_bytes = 1;
+            plan.flush_ms = 20;
+            plan.flush_bytes = 1;
             plan.job_delay_us = 1_000;
             plan.snapshot_count = 1000;
-            plan.asks = 4000;
+            plan.requests = 4000;
         },
-        happened: |report| report.cut_doubtful,
+        trigger_count: |report| report.crashes_after_unconfirmed_flush,
     },
     Scenario {
         name: "b03_power_goes_while_disks_are_full",
         bug: "a member exits on a full disk, and again at every restart",
-        shape: |plan| {
-            with(plan, &[Fault::FullDisk, Fault::FullDisk, Fault::Power, Fault::Blackout]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::FullDisk, Fault::FullDisk, Fault::Power, Fault::Blackout]);
             plan.fault_every_us = 500_000;
             plan.big_values = true;
             plan.snapshot_count = 5;
-            plan.checkpoint_ms = 100;
-            plan.checkpoint_bytes = 1 << 10;
-            plan.asks = 3000;
+            plan.flush_ms = 100;
+            plan.flush_bytes = 1 << 10;
+            plan.requests = 3000;
         },
-        happened: |report| report.checkpoints_refused.min(report.crashes),
+        trigger_count: |report| report.flushes_refused.min(report.crashes),
     },
     Scenario {
         name: "r08_leaders_fail_before_they_commit",
         bug: "Raft paper, figure 8: entries of older terms are committed by counting replicas",
-        shape: |plan| {
-            with(plan, &[Fault::Kill, Fault::Isolate, Fault::Isolate]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Kill, Fault::Isolate, Fault::Isolate]);
             plan.members = 5;
-            plan.at_leaders = true;
+            plan.target_leaders = true;
             plan.fault_every_us = 700_000;
-            plan.fault_lasts_us = 4_000_000;
+            plan.max_fault_us = 4_000_000;
             plan.delay_us = (1_000, 40_000);
             plan.reorder = false;
             plan.sync_us = (1_000, 60_000);
-            plan.ask_every_us = 20_000;
-            plan.asks = 3000;
+            plan.request_every_us = 20_000;
+            plan.requests = 3000;
             plan.catchup_entries = 30;
         },
-        happened: |report| report.elected_with_more,
+        trigger_count: |report| report.elected_with_uncommitted,
     },
     Scenario {
         name: "r09_old_answers_reach_a_leader_that_is_cut_off",
         bug: "a heartbeat response for an older read confirms a newer read, which misses the next leader's writes",
-        shape: |plan| {
-            with(plan, &[Fault::Isolate]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Isolate]);
             plan.members = 3;
-            plan.at_leaders = true;
+            plan.target_leaders = true;
             plan.fault_every_us = 5_000_000;
-            plan.fault_lasts_us = 6_000_000;
+            plan.max_fault_us = 6_000_000;
             plan.delay_us = (500, 5_000);
             (plan.reorder, plan.late) = (true, 10);
-            plan.ask_every_us = 10_000;
-            plan.asks = 4000;
+            plan.request_every_us = 10_000;
+            plan.requests = 4000;
         },
-        happened: |report| report.carried.late.min(report.leaders - 1),
+        trigger_count: |report| report.network.late.min(report.leaders - 1),
     },
     Scenario {
         name: "r10_the_leader_of_two_voters_is_removed",
         bug: "the removed leader saw a single voter, skipped ReadIndex and served stale reads",
-        shape: |plan| {
-            bare(plan);
+        configure: |plan| {
+            baseline(plan);
             plan.allow_shrinking_to_one();
         },
-        happened: |report| report.leaders_removed_from_pairs,
+        trigger_count: |report| report.leaders_removed_from_pairs,
     },
     Scenario {
         name: "t09_one_member_loses_power",
         bug: "a response was sent before the WAL was synced",
-        shape: |plan| {
-            with(plan, &[Fault::Power, Fault::BadDisk]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Power, Fault::BadDisk]);
             plan.members = 1;
             plan.fault_every_us = 300_000;
         },
-        happened: |report| report.cut_syncing,
+        trigger_count: |report| report.crashes_before_sync,
     },
     Scenario {
         name: "t10_all_members_lose_power_at_once",
         bug: "Jepsen: committed writes were lost along with unsynced data",
-        shape: |plan| {
-            with(plan, &[Fault::Blackout]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Blackout]);
             plan.members = 5;
             // Leave enough time between faults to elect a leader, and slow down syncs so that every WAL always has unsynced entries.
             plan.fault_every_us = 5_000_000;
-            plan.fault_lasts_us = 500_000;
+            plan.max_fault_us = 500_000;
             plan.sync_us = (30_000, 60_000);
-            plan.asks = 5000;
+            plan.requests = 5000;
         },
-        happened: |report| report.costly_blackouts,
+        trigger_count: |report| report.lossy_blackouts,
     },
     Scenario {
         name: "t11_logs_are_torn_and_rot",
         bug: "WAL recovery mishandled segment renames, record lengths and torn records",
-        shape: |plan| {
-            with(plan, &[Fault::Power, Fault::Power, Fault::BadDisk, Fault::Rot]);
-            plan.fault_lasts_us = 500_000;
+        configure: |plan| {
+            with_faults(plan, &[Fault::Power, Fault::Power, Fault::BadDisk, Fault::Rot]);
+            plan.max_fault_us = 500_000;
             plan.sync_us = (1_000, 60_000);
             (plan.big_values, plan.segment_bytes) = (true, 8 << 10);
         },
-        happened: |report| report.cut_syncing.min(report.rotted[0]),
+        trigger_count: |report| report.crashes_before_sync.min(report.corrupted_files[0]),
     },
     Scenario {
         name: "t12_killed_while_compacting",
         bug: "the revision decreased because the latest revisions were tombstones that compaction had deleted",
-        shape: |plan| {
-            with(plan, &[Fault::Kill, Fault::Power]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Kill, Fault::Power]);
             plan.fault_every_us = 300_000;
             plan.compaction_batch = 1;
         },
-        happened: |report| report.cut_compacting_deletes,
+        trigger_count: |report| report.crashes_compacting_deletes,
     },
     Scenario {
         name: "t13_compacted_at_a_deletion",
         bug: "the tombstone at the compact revision was dropped: hashes differ, watchers miss it",
-        shape: |plan| {
-            bare(plan);
+        configure: |plan| {
+            baseline(plan);
             plan.streams = 3;
         },
-        happened: |report| report.compacted_deletes.min(report.watched),
+        trigger_count: |report| report.compacted_deletes.min(report.watch_events),
     },
     Scenario {
         name: "t14_slow_watchers_across_compactions",
         bug: "starved watchers lost events when a compaction passed them",
-        shape: |plan| {
-            bare(plan);
+        configure: |plan| {
+            baseline(plan);
             plan.streams = 8;
             plan.compaction_batch = 1;
         },
-        happened: |report| report.overtaken_watches,
+        trigger_count: |report| report.compacted_watches,
     },
     Scenario {
         name: "t15_progress_while_watchers_are_behind",
         bug: "progress notifications preceded their events, and were never sent to idle watchers",
-        shape: |plan| {
-            bare(plan);
+        configure: |plan| {
+            baseline(plan);
             (plan.streams, plan.outbox) = (4, 1);
         },
-        happened: |report| report.bookmarks.min(report.gaps),
+        trigger_count: |report| report.progress_notifications.min(report.gaps),
     },
     Scenario {
         name: "t16_watchers_at_a_member_that_gets_a_database",
         bug: "restoring a database snapshot rewound watchers, which received old events again",
-        shape: |plan| {
-            falling_behind(plan);
+        configure: |plan| {
+            lagging_followers(plan);
             plan.streams = 4;
         },
-        happened: |report| report.installed_watched,
+        trigger_count: |report| report.installs_with_watchers,
     },
     Scenario {
         name: "t17_watchers_come_go_and_fall_behind",
         bug: "watchers were canceled twice or lost",
-        shape: |plan| {
-            with(plan, &[Fault::Kill]);
-            (plan.streams, plan.roam, plan.outbox) = (8, true, 10);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Kill]);
+            (plan.streams, plan.move_watchers, plan.outbox) = (8, true, 10);
         },
-        happened: |report| report.moved_watchers.min(report.overtaken_watches),
+        trigger_count: |report| report.moved_watchers.min(report.compacted_watches),
     },
     Scenario {
         name: "t18_clients_do_not_take_their_events",
         bug: "events for slow watchers filled the memory",
-        shape: |plan| {
-            bare(plan);
+        configure: |plan| {
+            baseline(plan);
             (plan.streams, plan.outbox, plan.big_values) = (2, 1, true);
         },
-        happened: |report| report.full_outboxes,
+        trigger_count: |report| report.full_outboxes,
     },
     Scenario {
         name: "t19_reads_while_leaders_stand_still_and_change",
         bug: "stale linearizable reads: a ReadIndex response raced with a leader change",
-        shape: |plan| {
-            with(plan, &[Fault::Pause, Fault::OneWay]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Pause, Fault::OneWay]);
             plan.move_leader = true;
-            plan.doubled = 50;
+            plan.duplicated = 50;
             (plan.reorder, plan.late) = (true, 100);
         },
-        happened: |report| report.paused_leaders.min(report.leaders - 1),
+        trigger_count: |report| report.paused_leaders.min(report.leaders - 1),
     },
     Scenario {
         name: "t20_a_leader_stands_still_longer_than_leases_last",
         bug: "a deposed leader revoked leases that its successor had renewed",
-        shape: |plan| {
-            with(plan, &[Fault::Pause]);
-            plan.fault_lasts_us = 12_000_000;
+        configure: |plan| {
+            with_faults(plan, &[Fault::Pause]);
+            plan.max_fault_us = 12_000_000;
             plan.fault_every_us = 3_000_000;
-            plan.ask_every_us = 40_000;
+            plan.request_every_us = 40_000;
             plan.ttl = (2, 6);
         },
-        happened: |report| report.deposed_asleep.min(report.renewed),
+        trigger_count: |report| report.deposed_while_paused.min(report.renewed),
     },
     Scenario {
         name: "t21_members_come_go_and_crash",
         bug: "promotions were lost in crashes and snapshots; the two membership stores diverged",
-        shape: |plan| {
-            with(plan, &[Fault::Kill, Fault::Power, Fault::Isolate]);
-            (plan.reconfigure, plan.readdress) = (true, true);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Kill, Fault::Power, Fault::Isolate]);
+            (plan.reconfigure, plan.update_peer_urls) = (true, true);
             plan.fault_every_us = 5_000_000;
-            plan.fault_lasts_us = 1_000_000;
-            plan.ask_every_us = 40_000;
+            plan.max_fault_us = 1_000_000;
+            plan.request_every_us = 40_000;
             plan.catchup_entries = 1;
         },
-        happened: |report| report.joined.min(report.promoted).min(report.crashes),
+        trigger_count: |report| report.joined.min(report.promoted).min(report.crashes),
     },
     Scenario {
         name: "t22_messages_come_to_the_wrong_member",
         bug: "a member accepted messages meant for the previous owner of its address",
-        shape: |plan| {
-            with(plan, &[Fault::Isolate, Fault::Kill]);
-            plan.astray = 100;
+        configure: |plan| {
+            with_faults(plan, &[Fault::Isolate, Fault::Kill]);
+            plan.misdelivered = 100;
         },
-        happened: |report| report.astray,
+        trigger_count: |report| report.misdelivered,
     },
     Scenario {
         name: "t23_two_databases_one_after_the_other",
         bug: "the first of two database snapshot files was deleted before it was installed",
-        shape: |plan| {
-            falling_behind(plan);
-            plan.fault_lasts_us = 600_000;
+        configure: |plan| {
+            lagging_followers(plan);
+            plan.max_fault_us = 600_000;
             plan.fault_every_us = 200_000;
         },
-        happened: |report| report.images_in_a_row,
+        trigger_count: |report| report.overlapping_db_snapshots,
     },
     Scenario {
         name: "t24_reads_right_after_deletions",
         bug: "deletions were not visible until the next backend commit",
-        shape: |plan| {
-            bare(plan);
-            plan.checkpoint_ms = 5_000;
-            plan.checkpoint_bytes = 1 << 20;
+        configure: |plan| {
+            baseline(plan);
+            plan.flush_ms = 5_000;
+            plan.flush_bytes = 1 << 20;
         },
-        happened: |report| report.reads_of_deletions,
+        trigger_count: |report| report.reads_of_deletions,
     },
     Scenario {
         name: "t25_alarms_and_power_cycles",
         bug: "an alarm blocked reads and prevented a member from starting",
-        shape: |plan| {
-            with(plan, &[Fault::Power, Fault::Kill]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Power, Fault::Kill]);
             plan.quota = 150_000;
             plan.big_values = true;
         },
-        happened: |report| report.crashes_alarmed,
+        trigger_count: |report| report.crashes_with_alarm,
     },
     Scenario {
         name: "t25_requests_while_data_are_said_to_be_corrupt",
         bug: "an alarm blocked reads and prevented a member from starting",
-        shape: |plan| {
-            with(plan, &[Fault::Power, Fault::Kill]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Power, Fault::Kill]);
             plan.corrupt = true;
             plan.ttl = (500, 4000);
         },
-        happened: |report| report.refused_as_corrupt.min(report.crashes_alarmed),
+        trigger_count: |report| report.refused_as_corrupt.min(report.crashes_with_alarm),
     },
     Scenario {
         name: "t26_one_member_holds_something_else",
         bug: "the corruption check passed when the hashes were not comparable",
-        shape: |plan| {
-            with(plan, &[Fault::Kill]);
+        configure: |plan| {
+            with_faults(plan, &[Fault::Kill]);
         },
-        happened: |report| report.spoiled,
+        trigger_count: |report| report.corrupted_db_checks,
     },
     Scenario {
         name: "t27_hashes_across_compactions_and_databases",
         bug: "HashKV differed between members with identical data",
-        shape: |plan| {
-            falling_behind(plan);
-            (plan.asks, plan.compaction_batch) = (2000, 1);
+        configure: |plan| {
+            lagging_followers(plan);
+            (plan.requests, plan.compaction_batch) = (2000, 1);
         },
-        happened: |report| report.hashes.min(report.compactions).min(report.installed),
+        trigger_count: |report| report.hashes.min(report.compactions).min(report.installed),
     },
 ];

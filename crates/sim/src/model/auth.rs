@@ -6,13 +6,13 @@ use api::Error;
 use api::pb::authpb::{Permission, permission::Type};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use server::{Request, Response, Who};
+use server::{Request, Response, Principal};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// The user and auth revision with which a log entry is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Claim {
+pub struct AuthInfo {
     pub user: String,
     /// The auth revision of the credentials, or 0 if the caller is unauthenticated.
     pub revision: u64,
@@ -20,7 +20,7 @@ pub struct Claim {
 
 /// The kind of access that a request needs to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum Access {
     Read,
     Write,
 }
@@ -50,38 +50,38 @@ impl Default for Auth {
     }
 }
 
-type Checked = Result<(), Error>;
+type AuthResult = Result<(), Error>;
 
-fn stored(hashed: &str) -> Bytes {
+fn stored_password(hashed: &str) -> Bytes {
     let found = PASSWORDS.iter().find(|(text, _)| *text == hashed);
     found.map(|(_, bytes)| Bytes::from_static(bytes)).expect("clients only use passwords from PASSWORDS")
 }
 
 impl Auth {
     /// Resolves the caller's credentials to a user name and auth revision.
-    pub fn claim(&self, who: &Who) -> Result<Claim, Error> {
-        match who {
-            _ if !self.enabled => Ok(Claim::default()),
-            Who::Member => Ok(Claim { user: "root".into(), revision: self.revision }),
-            Who::Stranger => Ok(Claim::default()),
-            Who::Client(client) => {
+    pub fn auth_info(&self, principal: &Principal) -> Result<AuthInfo, Error> {
+        match principal {
+            _ if !self.enabled => Ok(AuthInfo::default()),
+            Principal::Member => Ok(AuthInfo { user: "root".into(), revision: self.revision }),
+            Principal::Anonymous => Ok(AuthInfo::default()),
+            Principal::Client(client) => {
                 let user = client.user.clone()?;
-                Ok(Claim { revision: user.revision.unwrap_or(self.revision), user: user.name })
+                Ok(AuthInfo { revision: user.revision.unwrap_or(self.revision), user: user.name })
             }
         }
     }
 
-    fn some_user(&self, who: &Who) -> Result<Claim, Error> {
-        let claim = self.claim(who)?;
-        if self.enabled && matches!(who, Who::Stranger) { Err(Error::UserEmpty) } else { Ok(claim) }
+    fn require_user(&self, principal: &Principal) -> Result<AuthInfo, Error> {
+        let auth_info = self.auth_info(principal)?;
+        if self.enabled && matches!(principal, Principal::Anonymous) { Err(Error::UserEmpty) } else { Ok(auth_info) }
     }
 
     fn is_root(&self, name: &str) -> bool {
         self.users.get(name).is_some_and(|user| user.roles.contains("root"))
     }
 
-    fn admin(&self, claim: &Claim) -> Checked {
-        match claim.user.as_str() {
+    fn check_admin(&self, auth_info: &AuthInfo) -> AuthResult {
+        match auth_info.user.as_str() {
             _ if !self.enabled => Ok(()),
             "" => Err(Error::UserEmpty),
             name if self.is_root(name) => Ok(()),
@@ -90,38 +90,38 @@ impl Auth {
         }
     }
 
-    fn check(&self, claim: &Claim, key: &Bytes, end: &Bytes, wish: Wish) -> Checked {
+    fn check(&self, auth_info: &AuthInfo, key: &Bytes, end: &Bytes, access: Access) -> AuthResult {
         if !self.enabled {
             return Ok(());
         }
-        if claim.revision == 0 {
+        if auth_info.revision == 0 {
             return Err(Error::UserEmpty);
         }
-        if claim.revision < self.revision {
+        if auth_info.revision < self.revision {
             return Err(Error::AuthOldRevision);
         }
-        match self.may(&claim.user, key, end, wish) {
+        match self.is_permitted(&auth_info.user, key, end, access) {
             true => Ok(()),
             false => Err(Error::PermissionDenied),
         }
     }
 
     /// Returns whether user `name` has the given access to the key or range. The auth revision is not checked.
-    pub fn may(&self, name: &str, key: &Bytes, end: &Bytes, wish: Wish) -> bool {
+    pub fn is_permitted(&self, name: &str, key: &Bytes, end: &Bytes, access: Access) -> bool {
         let Some(user) = self.users.get(name) else { return false };
         if self.is_root(name) {
             return true;
         }
         let granted = user.roles.iter().filter_map(|role| self.roles.get(role)).flatten();
-        let useless = if wish == Wish::Read { Type::Write } else { Type::Read };
-        let granted: Vec<&Permission> = granted.filter(|p| p.perm_type != useless as i32).collect();
+        let excluded = if access == Access::Read { Type::Write } else { Type::Read };
+        let granted: Vec<&Permission> = granted.filter(|p| p.perm_type != excluded as i32).collect();
         if end.is_empty() {
             return granted.iter().any(|p| covers(&p.key, &p.range_end, key));
         }
         // Walk through adjacent or overlapping permissions until the range is covered or there is a gap.
         let mut at = key.clone();
         loop {
-            let reach = granted.iter().filter(|p| covers(&p.key, &p.range_end, &at)).map(|p| behind(p));
+            let reach = granted.iter().filter(|p| covers(&p.key, &p.range_end, &at)).map(|p| exclusive_end(p));
             let Some(reach) = reach.max_by(|a, b| order(a).cmp(&order(b))) else { return false };
             match (end.as_ref(), &reach) {
                 (_, None) => return true,
@@ -134,8 +134,8 @@ impl Auth {
     }
 
     /// Requires the root role unless `own` is set, which means that the caller is querying their own user or role.
-    fn admin_or(&self, claim: &Claim, own: bool) -> Checked {
-        self.admin(claim).or_else(|e| if own { Ok(()) } else { Err(e) })
+    fn check_admin_or_own(&self, auth_info: &AuthInfo, own: bool) -> AuthResult {
+        self.check_admin(auth_info).or_else(|e| if own { Ok(()) } else { Err(e) })
     }
 
     fn user(&mut self, name: &str) -> Result<&mut User, Error> {
@@ -144,7 +144,7 @@ impl Auth {
 }
 
 /// Returns the exclusive end of the permission's range, or `None` if it is unbounded.
-fn behind(p: &Permission) -> Option<Bytes> {
+fn exclusive_end(p: &Permission) -> Option<Bytes> {
     match p.range_end.as_ref() {
         [] => Some([&p.key[..], &[0]].concat().into()),
         [0] => None,
@@ -159,24 +159,24 @@ fn order(end: &Option<Bytes>) -> (bool, &[u8]) {
 
 impl Model {
     /// Returns the expected result of the auth check that a member runs when it receives `request`.
-    pub fn door(&self, who: &Who, request: &Request) -> Checked {
+    pub fn check_admission(&self, principal: &Principal, request: &Request) -> AuthResult {
         let auth = &self.auth;
         if !auth.enabled {
             return Ok(());
         }
-        let some_user = || auth.some_user(who);
+        let require_user = || auth.require_user(principal);
         match request {
             // Reads are authorized later, against the state that serves them.
             Request::AssignToken(_) | Request::Range(_) | Request::MemberList(_) => Ok(()),
             Request::Txn(r) if Op::Txn(r.clone()).is_read() => Ok(()),
-            Request::LeaseGrant(_) | Request::LeaseRevoke(_) => some_user().map(drop),
-            Request::Alarm(r) if r.action == pb::alarm_request::AlarmAction::Get as i32 => some_user().map(drop),
-            Request::LeaseKeepAlive(r) => self.check_lease(&some_user()?, r.id, Wish::Write),
-            Request::LeaseTimeToLive(r) if r.keys => self.check_lease(&some_user()?, r.id, Wish::Read),
-            Request::LeaseTimeToLive(_) | Request::Status(_) => some_user().map(drop),
+            Request::LeaseGrant(_) | Request::LeaseRevoke(_) => require_user().map(drop),
+            Request::Alarm(r) if r.action == pb::alarm_request::AlarmAction::Get as i32 => require_user().map(drop),
+            Request::LeaseKeepAlive(r) => self.check_lease(&require_user()?, r.id, Access::Write),
+            Request::LeaseTimeToLive(r) if r.keys => self.check_lease(&require_user()?, r.id, Access::Read),
+            Request::LeaseTimeToLive(_) | Request::Status(_) => require_user().map(drop),
             Request::LeaseLeases(_) => {
-                let claim = some_user()?;
-                self.lease_ids().into_iter().try_for_each(|id| self.check_lease(&claim, id, Wish::Read))
+                let auth_info = require_user()?;
+                self.lease_ids().into_iter().try_for_each(|id| self.check_lease(&auth_info, id, Access::Read))
             }
             Request::Compact(_)
             | Request::Alarm(_)
@@ -189,82 +189,82 @@ impl Model {
             | Request::MemberAdd(_)
             | Request::MemberRemove(_)
             | Request::MemberUpdate(_)
-            | Request::MemberPromote(_) => auth.admin(&auth.claim(who)?),
-            _ => auth.claim(who).map(drop),
+            | Request::MemberPromote(_) => auth.check_admin(&auth.auth_info(principal)?),
+            _ => auth.auth_info(principal).map(drop),
         }
     }
 
     /// Checks whether the caller may perform a read on this state.
-    pub fn check_read(&self, who: &Who, request: &Request) -> Checked {
+    pub fn check_read(&self, principal: &Principal, request: &Request) -> AuthResult {
         if !self.auth.enabled {
             return Ok(());
         }
         if let Request::MemberList(_) = request {
-            return self.auth.some_user(who).map(drop);
+            return self.auth.require_user(principal).map(drop);
         }
-        let claim = self.auth.claim(who)?;
+        let auth_info = self.auth.auth_info(principal)?;
         match request {
             // Hash requests are authorized only at admission.
             Request::Hash(_) | Request::HashKv(_) => return Ok(()),
-            Request::Range(r) => self.auth.check(&claim, &r.key, &r.range_end, Wish::Read)?,
-            Request::Txn(r) => self.check_txn(&claim, r)?,
+            Request::Range(r) => self.auth.check(&auth_info, &r.key, &r.range_end, Access::Read)?,
+            Request::Txn(r) => self.check_txn(&auth_info, r)?,
             _ => {}
         }
-        match [0, self.auth.revision].contains(&claim.revision) {
+        match [0, self.auth.revision].contains(&auth_info.revision) {
             true => Ok(()),
             false => Err(Error::AuthOldRevision),
         }
     }
 
     /// Checks whether the caller may create the watch in this state.
-    pub fn check_watch(&self, who: &Who, r: &pb::WatchCreateRequest) -> Checked {
+    pub fn check_watch(&self, principal: &Principal, r: &pb::WatchCreateRequest) -> AuthResult {
         let key = if r.key.is_empty() { Bytes::from_static(&[0]) } else { r.key.clone() };
-        self.auth.check(&self.auth.claim(who)?, &key, &r.range_end, Wish::Read)
+        self.auth.check(&self.auth.auth_info(principal)?, &key, &r.range_end, Access::Read)
     }
 
-    pub(super) fn check_put_permission(&self, claim: &Claim, r: &pb::PutRequest) -> Checked {
-        self.auth.check(claim, &r.key, &Bytes::new(), Wish::Write)?;
-        self.check_lease(claim, r.lease, Wish::Write)?;
-        if r.prev_kv { self.auth.check(claim, &r.key, &Bytes::new(), Wish::Read) } else { Ok(()) }
+    pub(super) fn check_put_permission(&self, auth_info: &AuthInfo, r: &pb::PutRequest) -> AuthResult {
+        self.auth.check(auth_info, &r.key, &Bytes::new(), Access::Write)?;
+        self.check_lease(auth_info, r.lease, Access::Write)?;
+        if r.prev_kv { self.auth.check(auth_info, &r.key, &Bytes::new(), Access::Read) } else { Ok(()) }
     }
 
-    pub(super) fn check_delete(&self, claim: &Claim, r: &pb::DeleteRangeRequest) -> Checked {
-        self.auth.check(claim, &r.key, &r.range_end, Wish::Write)?;
-        if r.prev_kv { self.auth.check(claim, &r.key, &r.range_end, Wish::Read) } else { Ok(()) }
+    pub(super) fn check_delete(&self, auth_info: &AuthInfo, r: &pb::DeleteRangeRequest) -> AuthResult {
+        self.auth.check(auth_info, &r.key, &r.range_end, Access::Write)?;
+        if r.prev_kv { self.auth.check(auth_info, &r.key, &r.range_end, Access::Read) } else { Ok(()) }
     }
 
-    pub(super) fn check_txn(&self, claim: &Claim, r: &pb::TxnRequest) -> Checked {
+    pub(super) fn check_txn(&self, auth_info: &AuthInfo, r: &pb::TxnRequest) -> AuthResult {
         use pb::request_op::Request as Op;
-        r.compare.iter().try_for_each(|c| self.auth.check(claim, &c.key, &c.range_end, Wish::Read))?;
+        r.compare.iter().try_for_each(|c| self.auth.check(auth_info, &c.key, &c.range_end, Access::Read))?;
         r.success.iter().chain(&r.failure).try_for_each(|op| match &op.request {
-            Some(Op::RequestRange(r)) => self.auth.check(claim, &r.key, &r.range_end, Wish::Read),
-            Some(Op::RequestPut(r)) => self.check_put_permission(claim, r),
-            Some(Op::RequestDeleteRange(r)) => self.check_delete(claim, r),
-            Some(Op::RequestTxn(r)) => self.check_txn(claim, r),
+            Some(Op::RequestRange(r)) => self.auth.check(auth_info, &r.key, &r.range_end, Access::Read),
+            Some(Op::RequestPut(r)) => self.check_put_permission(auth_info, r),
+            Some(Op::RequestDeleteRange(r)) => self.check_delete(auth_info, r),
+            Some(Op::RequestTxn(r)) => self.check_txn(auth_info, r),
             None => Ok(()),
         })
     }
 
-    pub(super) fn check_lease(&self, claim: &Claim, id: i64, wish: Wish) -> Checked {
-        if self.auth.admin(claim).is_ok() || !self.leases.contains_key(&id) {
+    pub(super) fn check_lease(&self, auth_info: &AuthInfo, id: i64, access: Access) -> AuthResult {
+        if self.auth.check_admin(auth_info).is_ok() || !self.leases.contains_key(&id) {
             return Ok(());
         }
-        self.attached(id).iter().try_for_each(|key| self.auth.check(claim, key, &Bytes::new(), wish))
+        self.attached(id).iter().try_for_each(|key| self.auth.check(auth_info, key, &Bytes::new(), access))
     }
 
     /// Applies an auth request, which is the log entry at `index`.
-    pub(super) fn apply_auth(&mut self, request: &Request, claim: &Claim, index: u64) -> Result<Response, Error> {
-        let for_anybody = matches!(
+    pub(super) fn apply_auth(&mut self, request: &Request, auth_info: &AuthInfo, index: u64) -> Result<Response, Error> {
+        let allows_non_admin = matches!(
             request,
             Request::AssignToken(_) | Request::AuthStatus(_) | Request::UserGet(_) | Request::RoleGet(_)
         );
-        if !for_anybody {
-            self.auth.admin(claim)?;
+        if !allows_non_admin {
+            self.auth.check_admin(auth_info)?;
         }
         let header = self.header();
         let before = self.auth.clone();
         let auth = Rc::make_mut(&mut self.auth);
-        let answer = match request {
+        let response = match request {
             Request::AssignToken(r) => {
                 if !auth.enabled {
                     return Err(Error::AuthNotEnabled);
@@ -299,7 +299,7 @@ impl Model {
                 Response::UserAdd(pb::AuthUserAddResponse { header })
             }
             Request::UserGet(r) => {
-                auth.admin_or(claim, r.name == claim.user)?;
+                auth.check_admin_or_own(auth_info, r.name == auth_info.user)?;
                 let roles = auth.user(&r.name)?.roles.iter().cloned().collect();
                 Response::UserGet(pb::AuthUserGetResponse { header, roles })
             }
@@ -316,7 +316,7 @@ impl Model {
             }
             Request::UserChangePassword(r) => {
                 let user = auth.user(&r.name)?;
-                user.password = if user.no_password { Bytes::new() } else { stored(&r.hashed_password) };
+                user.password = if user.no_password { Bytes::new() } else { stored_password(&r.hashed_password) };
                 // The auth revision advances even if the password is unchanged.
                 auth.revision += 1;
                 return Ok(Response::UserChangePassword(pb::AuthUserChangePasswordResponse { header }));
@@ -350,8 +350,8 @@ impl Model {
                 Response::RoleAdd(pb::AuthRoleAddResponse { header })
             }
             Request::RoleGet(r) => {
-                let held = auth.users.get(&claim.user).is_some_and(|user| user.roles.contains(&r.role));
-                auth.admin_or(claim, held)?;
+                let held = auth.users.get(&auth_info.user).is_some_and(|user| user.roles.contains(&r.role));
+                auth.check_admin_or_own(auth_info, held)?;
                 let granted = auth.roles.get(&r.role).ok_or(Error::RoleNotFound)?;
                 let all = Permission {
                     perm_type: Type::Readwrite as i32,
@@ -389,12 +389,12 @@ impl Model {
         };
         // Other requests advance the auth revision only if they changed something.
         auth.revision += u64::from(*auth != *before);
-        Ok(answer)
+        Ok(response)
     }
 }
 
 impl Auth {
-    fn add_user(&mut self, r: &pb::AuthUserAddRequest) -> Checked {
+    fn add_user(&mut self, r: &pb::AuthUserAddRequest) -> AuthResult {
         if r.name.is_empty() {
             return Err(Error::UserEmpty);
         }
@@ -402,13 +402,13 @@ impl Auth {
             return Err(Error::UserAlreadyExist);
         }
         let no_password = r.options.is_some_and(|options| options.no_password);
-        let password = if no_password { Bytes::new() } else { stored(&r.hashed_password) };
+        let password = if no_password { Bytes::new() } else { stored_password(&r.hashed_password) };
         self.users.insert(r.name.clone(), User { password, no_password, roles: BTreeSet::new() });
         Ok(())
     }
 
     /// Grants a permission to a role, replacing any with the same start key. Comparing start keys suffices because simulated clients use one range end per key.
-    fn grant(&mut self, r: &pb::AuthRoleGrantPermissionRequest) -> Checked {
+    fn grant(&mut self, r: &pb::AuthRoleGrantPermissionRequest) -> AuthResult {
         let new = r.perm.clone().ok_or(Error::PermissionNotGiven)?;
         let ends = new.range_end.is_empty() || new.range_end.as_ref() == [0] || new.range_end > new.key;
         if new.key.is_empty() || !ends {
@@ -427,16 +427,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_is_covered_by_permissions_that_touch_and_an_open_end_by_an_open_end() {
+    fn adjacent_and_unbounded_permissions_cover_ranges() {
         let mut auth = Auth { enabled: true, ..Auth::default() };
         let permission =
             |key: &'static str, end: &'static str| Permission { perm_type: 0, key: key.into(), range_end: end.into() };
         let granted = vec![permission("a", "c"), permission("c", "e"), permission("g", ""), permission("x", "\0")];
         auth.roles.insert("r".into(), granted);
         auth.users.insert("u".into(), User { roles: ["r".to_owned()].into(), ..User::default() });
-        let may = |key: &'static str, end: &'static str| auth.may("u", &key.into(), &end.into(), Wish::Read);
+        let may = |key: &'static str, end: &'static str| auth.is_permitted("u", &key.into(), &end.into(), Access::Read);
         assert!(may("a", "e") && may("b", "d") && may("d", "") && may("g", "g\0") && may("x", "\0") && may("y", "z"));
         assert!(!may("a", "g") && !may("e", "") && !may("a", "\0") && !may("g", "h"));
-        assert!(!auth.may("u", &"a".into(), &"".into(), Wish::Write));
+        assert!(!auth.is_permitted("u", &"a".into(), &"".into(), Access::Write));
     }
 }

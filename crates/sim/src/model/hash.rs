@@ -48,6 +48,6 @@ fn crc32c_update(crc: u32, bytes: &[u8]) -> u32 {
 }
 
 #[test]
-fn the_checksum_is_castagnolis() {
+fn crc32c_matches_check_value() {
     assert_eq!(crc32c_update(0, b"123456789"), 0xe306_9283);
 }

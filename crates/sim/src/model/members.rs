@@ -22,11 +22,11 @@ pub struct Members {
 
 impl Members {
     /// Returns whether a member list from a response matches the model.
-    pub fn are(&self, told: &[pb::Member]) -> bool {
+    pub fn matches(&self, listed: &[pb::Member]) -> bool {
         let same = |(m, (id, own)): (&pb::Member, (&u64, &Member))| {
             m.id == *id && m.peer_ur_ls == [own.url.as_str()] && m.is_learner == own.learner
         };
-        told.len() == self.present.len() && told.iter().zip(&self.present).all(same)
+        listed.len() == self.present.len() && listed.iter().zip(&self.present).all(same)
     }
 
     /// Returns whether member `id` is a learner, or `None` if there is no such member.
@@ -76,8 +76,8 @@ impl Members {
 }
 
 /// Returns the text between `prefix` and the next double quote.
-fn after<'t>(text: &'t str, words: &str) -> &'t str {
-    let rest = text.split_once(words).map_or("", |(_, rest)| rest);
+fn after<'t>(text: &'t str, prefix: &str) -> &'t str {
+    let rest = text.split_once(prefix).map_or("", |(_, rest)| rest);
     rest.split('"').next().unwrap_or_default()
 }
 
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn members_come_move_and_go_by_etcds_rules() {
+    fn membership_changes_follow_etcd_rules() {
         use ConfChangeKind as Kind;
         let (a, b) = (r#"{"id":1,"peerURLs":["http://a:1"],"name":"a"}"#, r#"{"id":2,"peerURLs":["http://b:1"]}"#);
         let mut members = Members::default();

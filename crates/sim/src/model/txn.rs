@@ -1,6 +1,6 @@
 //! The model of transactions: evaluates all comparisons, then validates all operations, then applies them.
 
-use super::{Model, Writing, covers};
+use super::{Model, WriteTxn, covers};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -23,19 +23,19 @@ impl Path {
 
 /// The puts and deletes of a transaction branch, used to detect a put that overlaps another write.
 #[derive(Default)]
-struct Written<'r> {
+struct WriteSet<'r> {
     puts: Vec<&'r Bytes>,
     deletes: Vec<&'r pb::DeleteRangeRequest>,
 }
 
-impl<'r> Written<'r> {
+impl<'r> WriteSet<'r> {
     /// Collects the writes of `ops`, or returns `None` if etcd would reject them with a duplicate key error.
-    fn of(ops: &'r [pb::RequestOp]) -> Option<Written<'r>> {
+    fn from_ops(ops: &'r [pb::RequestOp]) -> Option<WriteSet<'r>> {
         let requests = || ops.iter().filter_map(|op| op.request.as_ref());
         let deletes = requests().filter_map(|op| if let Request::RequestDeleteRange(r) = op { Some(r) } else { None });
-        let mut all = Written { puts: Vec::new(), deletes: deletes.collect() };
+        let mut all = WriteSet { puts: Vec::new(), deletes: deletes.collect() };
         for r in requests().filter_map(|op| if let Request::RequestTxn(r) = op { Some(r) } else { None }) {
-            let (then, other) = (Written::of(&r.success)?, Written::of(&r.failure)?);
+            let (then, other) = (WriteSet::from_ops(&r.success)?, WriteSet::from_ops(&r.failure)?);
             // Only one branch runs, so both may put the same key.
             let only_there = other.puts.iter().filter(|key| !then.puts.contains(key));
             then.puts.iter().chain(only_there).try_for_each(|key| all.put(key))?;
@@ -55,13 +55,13 @@ impl<'r> Written<'r> {
 }
 
 /// Returns whether etcd rejects the transaction with a duplicate key error before proposing it.
-pub fn writes_twice(r: &pb::TxnRequest) -> bool {
-    [&r.success, &r.failure].into_iter().any(|ops| Written::of(ops).is_none())
+pub fn has_duplicate_key(r: &pb::TxnRequest) -> bool {
+    [&r.success, &r.failure].into_iter().any(|ops| WriteSet::from_ops(ops).is_none())
 }
 
 impl Model {
     pub(super) fn txn(&mut self, r: &pb::TxnRequest) -> Result<pb::TxnResponse, api::Error> {
-        if writes_twice(r) {
+        if has_duplicate_key(r) {
             return Err(api::Error::DuplicateKey);
         }
         let path = self.choose(r);
@@ -91,7 +91,7 @@ impl Model {
         &self,
         r: &'r pb::TxnRequest,
         path: &Path,
-        gone: &mut Vec<&'r pb::DeleteRangeRequest>,
+        deleted: &mut Vec<&'r pb::DeleteRangeRequest>,
     ) -> Result<(), api::Error> {
         let mut nested = path.nested.iter();
         for op in path.ops(r) {
@@ -103,12 +103,12 @@ impl Model {
                 Request::RequestPut(r) => {
                     self.check_put(r)?;
                     let keeps = r.ignore_value || r.ignore_lease;
-                    if keeps && gone.iter().any(|gone| covers(&gone.key, &gone.range_end, &r.key)) {
+                    if keeps && deleted.iter().any(|deleted| covers(&deleted.key, &deleted.range_end, &r.key)) {
                         return Err(api::Error::KeyNotFound);
                     }
                 }
-                Request::RequestTxn(r) => self.check_path(r, nested.next().expect("each nested txn has a path"), gone)?,
-                Request::RequestDeleteRange(r) => gone.push(r),
+                Request::RequestTxn(r) => self.check_path(r, nested.next().expect("each nested txn has a path"), deleted)?,
+                Request::RequestDeleteRange(r) => deleted.push(r),
                 Request::RequestRange(_) => {}
             }
         }
@@ -159,7 +159,7 @@ fn holds(result: CompareResult, order: Ordering) -> bool {
     }
 }
 
-impl Writing<'_> {
+impl WriteTxn<'_> {
     fn txn(&mut self, r: &pb::TxnRequest, path: &Path) -> pb::TxnResponse {
         let mut nested = path.nested.iter();
         let mut responses = Vec::new();
@@ -183,7 +183,7 @@ impl Writing<'_> {
 }
 
 /// Normalizes a response for comparison with the model: keeps only the revision in its header, and removes nested headers.
-pub fn plain(response: &mut server::Response) {
+pub fn normalize(response: &mut server::Response) {
     let keep = |header: &mut Option<pb::ResponseHeader>| {
         *header = header.take().map(|h| pb::ResponseHeader { revision: h.revision, ..Default::default() });
     };
@@ -216,13 +216,13 @@ pub fn plain(response: &mut server::Response) {
         server::Response::TokenAssigned { response, .. } => keep(&mut response.header),
         server::Response::Txn(r) => {
             keep(&mut r.header);
-            plain_txn(r);
+            normalize_txn(r);
         }
         _ => {}
     }
 }
 
-fn plain_txn(r: &mut pb::TxnResponse) {
+fn normalize_txn(r: &mut pb::TxnResponse) {
     for op in &mut r.responses {
         match &mut op.response {
             Some(Response::ResponseRange(r)) => r.header = None,
@@ -230,7 +230,7 @@ fn plain_txn(r: &mut pb::TxnResponse) {
             Some(Response::ResponseDeleteRange(r)) => r.header = None,
             Some(Response::ResponseTxn(r)) => {
                 r.header = None;
-                plain_txn(r);
+                normalize_txn(r);
             }
             None => {}
         }
@@ -261,8 +261,8 @@ mod tests {
     }
 
     #[test]
-    fn a_put_is_refused_beside_another_write_of_its_key_where_etcd_sees_it() {
-        let refused = |ops| writes_twice(&txn(ops));
+    fn duplicate_key_check_matches_etcd() {
+        let refused = |ops| has_duplicate_key(&txn(ops));
         assert!(refused(vec![put("b"), put("b")]));
         assert!(refused(vec![put("b"), delete("a", "c")]));
         assert!(refused(vec![nested(vec![delete("b", "")]), put("b")]));
@@ -270,22 +270,22 @@ mod tests {
         assert!(!refused(vec![nested(vec![put("b")]), nested(vec![delete("b", "")])]), "a delete in a later nested txn is not a conflict");
         assert!(!refused(vec![delete("a", "\0"), put("b")]), "an unbounded delete is not a conflict");
         let both = pb::TxnRequest { failure: txn(vec![put("b")]).success, ..txn(vec![put("b")]) };
-        assert!(!writes_twice(&both) && !refused(vec![Request::RequestTxn(both)]), "only one branch runs");
+        assert!(!has_duplicate_key(&both) && !refused(vec![Request::RequestTxn(both)]), "only one branch runs");
     }
 
     #[test]
-    fn what_a_transaction_has_deleted_is_no_value_to_keep_and_none_that_was_there_before() {
+    fn key_deleted_in_txn_has_no_value_for_ignore_value_or_prev_kv() {
         let mut model = Model::default();
         let old = pb::PutRequest { key: "b".into(), value: "old".into(), ..Default::default() };
         model.apply(&Op::Put(old.clone())).unwrap();
         let keep = Request::RequestPut(pb::PutRequest { value: Bytes::new(), ignore_value: true, ..old });
         assert_eq!(model.txn(&txn(vec![delete("a", "\0"), keep])), Err(api::Error::KeyNotFound));
         model.txn(&txn(vec![nested(vec![put("b")]), nested(vec![delete("b", "")])])).unwrap();
-        let previous = model.happenings(3).iter().map(|h| h.prev.as_ref().unwrap().value.clone());
+        let previous = model.events(3).iter().map(|h| h.prev.as_ref().unwrap().value.clone());
         assert_eq!(previous.collect::<Vec<_>>(), ["old", "old"]);
         model.txn(&txn(vec![put("b")])).unwrap();
         model.txn(&txn(vec![delete("a", "\0"), put("b")])).unwrap();
-        let put = &model.happenings(5)[1];
+        let put = &model.events(5)[1];
         assert_eq!((put.kv.version, put.kv.create_revision, &put.prev), (1, 5, &None));
     }
 }

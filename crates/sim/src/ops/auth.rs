@@ -1,12 +1,12 @@
 //! Generates auth requests and the credentials that clients use.
 
-use super::{Draw, Op};
+use super::{Generator, Op};
 use crate::model::{Auth, PASSWORDS};
 use api::pb::authpb::{Permission, UserAddOptions};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use server::access::{Client, User};
-use server::{Request, Who};
+use server::{Request, Principal};
 use std::sync::Arc;
 
 const USERS: [&str; 4] = ["root", "alice", "bob", "carol"];
@@ -25,32 +25,32 @@ const RANGES: [(&str, &str); 9] = [
     ("k11", "\0"),
 ];
 /// Permission ranges that the server must reject.
-const NO_RANGES: [(&str, &str); 3] = [("", "k04"), ("k05", "k05"), ("k07", "k01")];
+const INVALID_RANGES: [(&str, &str); 3] = [("", "k04"), ("k05", "k05"), ("k07", "k01")];
 
 /// Returns the root user, with credentials that are valid at every auth revision.
-pub fn root() -> Who {
+pub fn root() -> Principal {
     client(Ok(User { name: "root".into(), revision: None, login_revision: None }))
 }
 
-fn client(user: Result<User, api::Error>) -> Who {
-    Who::Client(Arc::new(Client { user, token: None }))
+fn client(user: Result<User, api::Error>) -> Principal {
+    Principal::Client(Arc::new(Client { user, token: None }))
 }
 
 /// Returns the caller's user name, or an empty string if the caller is unauthenticated.
-pub fn name(who: &Who) -> &str {
-    match who {
-        Who::Client(client) => client.user.as_ref().map_or("", |user| &user.name),
-        Who::Member => "root",
-        Who::Stranger => "",
+pub fn user_name(principal: &Principal) -> &str {
+    match principal {
+        Principal::Client(client) => client.user.as_ref().map_or("", |user| &user.name),
+        Principal::Member => "root",
+        Principal::Anonymous => "",
     }
 }
 
-impl Draw<'_> {
+impl Generator<'_> {
     /// Generates the credentials for a request.
-    pub fn who(&mut self) -> Who {
+    pub fn principal(&mut self) -> Principal {
         let auth = self.model.auth.revision;
         match self.rng.below(40) {
-            0 => Who::Stranger,
+            0 => Principal::Anonymous,
             1 => client(Err(api::Error::InvalidAuthToken)),
             2..=15 => root(),
             n => {
@@ -71,22 +71,22 @@ impl Draw<'_> {
     }
 
     /// Generates an auth request and its caller, preferring requests that complete the auth setup.
-    pub fn auth_op(&mut self) -> (Op, Who) {
-        let missing = if self.rng.one_in(3) { None } else { self.missing() };
-        let request = missing.unwrap_or_else(|| self.auth_request());
-        let who = if self.rng.one_in(4) { self.who() } else { root() };
-        (Op::Auth(Box::new(request)), who)
+    pub fn auth_op(&mut self) -> (Op, Principal) {
+        let setup = if self.rng.one_in(3) { None } else { self.next_setup_request() };
+        let request = setup.unwrap_or_else(|| self.auth_request());
+        let principal = if self.rng.one_in(4) { self.principal() } else { root() };
+        (Op::Auth(Box::new(request)), principal)
     }
 
     /// Returns the next request needed to set up users with different permissions and enable auth, or `None` if setup is complete.
-    pub fn missing(&mut self) -> Option<Request> {
+    pub fn next_setup_request(&mut self) -> Option<Request> {
         let auth: &Auth = &self.model.auth;
         let user = USERS.iter().find(|name| !auth.users.contains_key(**name));
         let role = ROLES[1..].iter().find(|name| !auth.roles.contains_key(**name));
-        let bare = auth.roles.iter().find(|(name, granted)| *name != "root" && granted.len() < 2);
-        let poor = auth.users.iter().find(|(_, user)| user.roles.is_empty());
+        let incomplete_role = auth.roles.iter().find(|(name, granted)| *name != "root" && granted.len() < 2);
+        let roleless_user = auth.users.iter().find(|(_, user)| user.roles.is_empty());
         let (user, role) = (user.map(|name| (*name).to_owned()), role.map(|name| (*name).to_owned()));
-        let (bare, poor) = (bare.map(|(name, _)| name.clone()), poor.map(|(name, _)| name.clone()));
+        let (incomplete_role, roleless_user) = (incomplete_role.map(|(name, _)| name.clone()), roleless_user.map(|(name, _)| name.clone()));
         let enabled = auth.enabled;
         if let Some(name) = user {
             return Some(self.add_user(name));
@@ -94,10 +94,10 @@ impl Draw<'_> {
         if let Some(name) = role {
             return Some(Request::RoleAdd(pb::AuthRoleAddRequest { name }));
         }
-        if let Some(name) = bare {
+        if let Some(name) = incomplete_role {
             return Some(self.grant(name));
         }
-        if let Some(user) = poor {
+        if let Some(user) = roleless_user {
             let role = if user == "root" { "root".to_owned() } else { self.one_of(&ROLES[1..]) };
             return Some(Request::UserGrantRole(pb::AuthUserGrantRoleRequest { user, role }));
         }
@@ -116,7 +116,7 @@ impl Draw<'_> {
     }
 
     fn range(&mut self) -> (Bytes, Bytes) {
-        let ranges: &[(&str, &str)] = if self.rng.one_in(12) { &NO_RANGES } else { &RANGES };
+        let ranges: &[(&str, &str)] = if self.rng.one_in(12) { &INVALID_RANGES } else { &RANGES };
         let (key, end) = ranges[self.rng.below(ranges.len() as u64) as usize];
         (Bytes::from_static(key.as_bytes()), Bytes::from_static(end.as_bytes()))
     }

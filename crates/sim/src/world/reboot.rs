@@ -6,9 +6,9 @@ use crate::model::MIN_LEASE_TTL;
 use crate::ops::REQUEST_BYTES_MAX;
 use crate::streams::OUTBOX_MAX;
 use crate::streams::Streams;
-use crate::verdict::{self, Evidence};
+use crate::verify::{self, Observation};
 use disk::{Crash, Fault};
-use server::member::{Beginning, BootConfig, Choices, Config, Founder, RELEASE_DELAY_MS, RELEASE_ENTRIES};
+use server::member::{InitialCluster, BootConfig, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES};
 use server::{Member, Output};
 use store::History as _;
 use store::lessor::CHECKPOINT_MS;
@@ -26,10 +26,10 @@ impl World {
     /// Starts the member for the first time, restarting it if a scheduled crash interrupts startup.
     pub(super) fn start_crashing(&mut self) -> Result<(), String> {
         match self.boot() {
-            Ok(()) => self.come_back(),
+            Ok(()) => self.on_started(),
             Err(_) if self.disk.crashed() => {
                 self.report.crashes += 1;
-                let crash = self.draw_crash();
+                let crash = self.random_crash_mode();
                 self.reboot(crash)
             }
             Err(e) => Err(e),
@@ -38,10 +38,10 @@ impl World {
 
     pub(super) fn crash(&mut self, crash: Crash) -> Result<(), String> {
         self.report.crashes += 1;
-        self.say(|| format!("crash {crash:?}"));
-        (self.member, self.log) = (None, None);
+        self.log_event(|| format!("crash {crash:?}"));
+        (self.member, self.wal) = (None, None);
         (self.job, self.done) = (None, None);
-        self.images.clear();
+        self.db_snapshots.clear();
         self.pins.clear();
         self.calls.clear();
         self.disk.crash_now();
@@ -58,24 +58,24 @@ impl World {
             }
             self.disk.reboot(crash);
             self.disk.inject(Fault::Heal);
-            files::serve_go(&self.disk.shared())?;
+            files::check_go_compatible(&self.disk.shared())?;
             if attempt < crashes {
                 self.disk.crash_after(self.rng.below(30));
             }
             self.armed = attempt < crashes || self.arm_sweep();
-            self.harmed = self.armed;
+            self.fault_injected = self.armed;
             match self.boot() {
                 Ok(()) => break,
                 Err(e) if self.disk.crashed() => {
-                    self.say(|| format!("crash during startup: {e}"));
+                    self.log_event(|| format!("crash during startup: {e}"));
                     self.report.crashes += 1;
-                    crash = self.draw_crash();
+                    crash = self.random_crash_mode();
                     self.now_ms += self.rng.below(self.plan.downtime_ms + 1);
                 }
                 Err(e) => return Err(format!("the member failed to restart: {e}")),
             }
         }
-        self.come_back()
+        self.on_started()
     }
 
     /// Schedules the sweep's crash if it has not occurred yet, and returns whether it was scheduled.
@@ -85,19 +85,19 @@ impl World {
             Some(left) => self.disk.crash_after(left),
             None => self.crash_at = None,
         }
-        (self.armed, self.harmed) = (left.is_some(), left.is_some());
+        (self.armed, self.fault_injected) = (left.is_some(), left.is_some());
         self.armed
     }
 
     fn boot(&mut self) -> Result<(), String> {
         let boot = self.boot_config();
-        let (member, log, _warnings) = Member::boot(boot).map_err(|e| e.to_string())?;
-        (self.member, self.log) = (Some(member), Some(log));
+        let (member, wal, _warnings) = Member::boot(boot).map_err(|e| e.to_string())?;
+        (self.member, self.wal) = (Some(member), Some(wal));
         Ok(())
     }
 
     /// Checks that the recovered state contains all acknowledged writes and a prefix of the pending ones, then restarts the watch hub and its clients.
-    fn come_back(&mut self) -> Result<(), String> {
+    fn on_started(&mut self) -> Result<(), String> {
         let member = self.member.as_mut().ok_or("the member is not running")?;
         let applied = member.applied().clone();
         let mut outputs = Vec::new();
@@ -106,41 +106,41 @@ impl World {
         let changes = match applied.changes_since(first) {
             Ok(changes) => changes.into_iter().map(|c| (c.revision, c)).collect(),
             // The disk crashed again.
-            Err(e) => return self.died(&server::Fatal::new(e.to_string())),
+            Err(e) => return self.on_fatal_error(&server::Fatal::new(e.to_string())),
         };
-        let evidence = Evidence {
+        let observed = Observation {
             applied: &applied,
             changes,
             clocks: &self.clocks,
             now_ms: self.now_ms,
             quota: self.plan.quota > 0,
-            full: self.full,
-            lagging: self.plan.unwritten_bytes < usize::MAX,
+            disk_full: self.disk_full,
+            backpressure: self.plan.unflushed_bytes < usize::MAX,
             crashed: true,
             member_id: MEMBER_ID,
             timeout_ms: TIMEOUT_MS,
         };
-        let asked: Vec<_> = self.asked.drain(..).collect();
-        let (model, survived) = match verdict::explain(&self.model, &asked, &evidence) {
+        let pending: Vec<_> = self.pending.drain(..).collect();
+        let (model, survived) = match verify::find_execution(&self.model, &pending, &observed) {
             Ok(explained) => explained,
             // The disk crashed again before the state could be read.
             Err(e) if self.disk.crashed() => {
-                self.asked = asked.into();
-                return self.died(&server::Fatal::new(e));
+                self.pending = pending.into();
+                return self.on_fatal_error(&server::Fatal::new(e));
             }
             Err(e) => {
-                let (acknowledged, n) = (self.model.revision, asked.len());
-                let told = format!("revision {acknowledged} acknowledged, {n} operations pending");
-                return Err(format!("no valid execution explains the state after the crash ({told}): {e}"));
+                let (acknowledged, n) = (self.model.revision, pending.len());
+                let summary = format!("revision {acknowledged} acknowledged, {n} operations pending");
+                return Err(format!("no valid execution explains the state after the crash ({summary}): {e}"));
             }
         };
-        (self.full, self.log_full_ms) = (false, None);
+        (self.disk_full, self.wal_full_ms) = (false, None);
         self.model = model;
-        self.say(|| format!("{survived} of {} pending operations survived", asked.len()));
-        self.clocks.follow(&self.model, self.now_ms);
-        let checkpointed_ms = Some(self.worked_ms).filter(|_| self.plan.lease_checkpoint);
+        self.log_event(|| format!("{survived} of {} pending operations survived", pending.len()));
+        self.clocks.update(&self.model, self.now_ms);
+        let checkpointed_ms = Some(self.last_step_ms).filter(|_| self.plan.lease_checkpoint);
         self.clocks.elected(self.now_ms, TICK_MS * ELECTION_TICKS, checkpointed_ms);
-        self.worked_ms = self.now_ms;
+        self.last_step_ms = self.now_ms;
         match &mut self.streams {
             Some(streams) => streams.restart(&applied, self.now_ms),
             None => self.streams = Some(Streams::new(&mut self.rng, self.plan.streams, OUTBOX_MAX, &applied)),
@@ -152,7 +152,7 @@ impl World {
         }
         self.check_hash(false)?;
         self.now_ms += 1;
-        self.work()
+        self.step_member()
     }
 
     pub(super) fn store_options(&self) -> store::Options {
@@ -172,7 +172,7 @@ impl World {
             tick_ms: TICK_MS,
             election_ticks: ELECTION_TICKS,
             pre_vote: true,
-            seed: self.rng.draw(),
+            seed: self.rng.next_u64(),
             snapshot_count: self.plan.snapshot_count,
             catchup_entries: 10,
             release_entries: RELEASE_ENTRIES,
@@ -187,10 +187,10 @@ impl World {
             compaction_sleep_ms: COMPACTION_PAUSE_MS,
             strict_reconfig_check: true,
             lease_checkpoint_ms: self.plan.lease_checkpoint.then_some(CHECKPOINT_MS),
-            choices: Choices::default(),
-            checkpoint_bytes: self.plan.checkpoint_bytes,
-            checkpoint_ms: self.plan.checkpoint_ms,
-            unwritten_bytes: self.plan.unwritten_bytes,
+            tuning: Tuning::default(),
+            flush_bytes: self.plan.flush_bytes,
+            flush_interval_ms: self.plan.flush_ms,
+            max_unwritten_bytes: self.plan.unflushed_bytes,
         };
         BootConfig {
             disk: self.disk.shared(),
@@ -199,10 +199,10 @@ impl World {
             wal: wal::WalOptions { segment_bytes: SEGMENT_BYTES, ..wal::WalOptions::default() },
             store: self.store_options(),
             member,
-            initial: Ok(Beginning {
+            initial: Ok(InitialCluster {
                 cluster_id: CLUSTER_ID,
                 id: MEMBER_ID,
-                founders: vec![Founder {
+                members: vec![InitialMember {
                     id: MEMBER_ID,
                     name: "m1".into(),
                     peer_urls: vec!["http://127.0.0.1:2380".into()],

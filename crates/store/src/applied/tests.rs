@@ -15,14 +15,14 @@ fn with_long_histories() -> Arc<Applied> {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let mut store = Store::open(disk.shared(), Path::new("/db"), Options::default()).unwrap();
     for main in 2..2 + KEYS * ROUNDS {
-        store.s.keys.put(format!("{:03}", main % KEYS).as_bytes(), Rev { main, sub: 0 });
-        store.s.revision = main;
+        store.state.keys.put(format!("{:03}", main % KEYS).as_bytes(), Rev { main, sub: 0 });
+        store.state.revision = main;
     }
     store.publish().0
 }
 
 #[test]
-fn a_stream_of_the_past_looks_at_each_key_a_few_times() {
+fn range_stream_at_past_revision_has_linear_cost() {
     let applied = with_long_histories();
     let all = Bytes::from_static(&[0]);
     // A keys-only range reads only the index.

@@ -1,7 +1,7 @@
 //! Applies auth requests from the raft log. The checks, their order, the errors and the stored records match Go etcd.
 
-use super::legacy::stored;
-use super::permits::is_valid_range;
+use super::legacy::password_hash;
+use super::range_perms::is_valid_range;
 use super::{Claim, ENABLED, FIRST_REVISION, REVISION, ROOT_ROLE, ROOT_USER, has_root_role, sort};
 use crate::apply::{Effect, Reply};
 use crate::store::Store;
@@ -13,7 +13,7 @@ use prost::Message as _;
 use std::sync::Arc;
 use tracing::info;
 
-type Done = Result<Reply, api::Error>;
+type AuthResult = Result<Reply, api::Error>;
 
 /// Returns whether the request requires the root role. Other requests are checked by their handlers, if at all.
 pub(crate) fn needs_admin(r: &pb::InternalRaftRequest) -> bool {
@@ -35,8 +35,8 @@ pub(crate) fn needs_admin(r: &pb::InternalRaftRequest) -> bool {
 impl Store {
     /// Loads users and roles from the backend, and initializes the auth revision of a new store.
     pub(crate) fn restore_auth(&mut self) -> Result<(), Error> {
-        self.s.auth = super::Auth::load(&self.s.backend)?;
-        if self.s.auth.revision == 0 {
+        self.state.auth = super::Auth::load(&self.state.backend)?;
+        if self.state.auth.revision == 0 {
             self.save_auth_revision(FIRST_REVISION);
         }
         Ok(())
@@ -49,7 +49,7 @@ impl Store {
         claim: &Claim,
         index: u64,
         effects: &mut Vec<Effect>,
-    ) -> Option<Done> {
+    ) -> Option<AuthResult> {
         Some(if let Some(r) = r.authenticate {
             self.authenticate(&r, index, effects)
         } else if r.auth_enable.is_some() {
@@ -71,8 +71,8 @@ impl Store {
         } else if let Some(r) = r.auth_user_get {
             self.describe_user(&r.name, claim)
         } else if r.auth_user_list.is_some() {
-            let users = self.s.auth.users.keys().cloned().collect();
-            Ok(Reply::AuthUserList(pb::AuthUserListResponse { header: self.header_now(), users }))
+            let users = self.state.auth.users.keys().cloned().collect();
+            Ok(Reply::AuthUserList(pb::AuthUserListResponse { header: self.response_header(), users }))
         } else if let Some(r) = r.auth_role_add {
             self.add_role(&r.name)
         } else if let Some(r) = r.auth_role_delete {
@@ -84,101 +84,101 @@ impl Store {
         } else if let Some(r) = r.auth_role_get {
             self.describe_role(&r.role, claim)
         } else if r.auth_role_list.is_some() {
-            let roles = self.s.auth.roles.keys().cloned().collect();
-            Ok(Reply::AuthRoleList(pb::AuthRoleListResponse { header: self.header_now(), roles }))
+            let roles = self.state.auth.roles.keys().cloned().collect();
+            Ok(Reply::AuthRoleList(pb::AuthRoleListResponse { header: self.response_header(), roles }))
         } else {
             return None;
         })
     }
 
-    fn header_now(&self) -> Option<pb::ResponseHeader> {
-        Some(self.s.header())
+    fn response_header(&self) -> Option<pb::ResponseHeader> {
+        Some(self.state.header())
     }
 
     /// Issues a token that is identical on all members. The member that received the request has already verified the password.
-    fn authenticate(&mut self, r: &pb::InternalAuthenticateRequest, index: u64, effects: &mut Vec<Effect>) -> Done {
-        if !self.s.auth.enabled {
+    fn authenticate(&mut self, r: &pb::InternalAuthenticateRequest, index: u64, effects: &mut Vec<Effect>) -> AuthResult {
+        if !self.state.auth.enabled {
             return Err(api::Error::AuthNotEnabled);
         }
-        let user = self.s.auth.user(&r.name).ok_or(api::Error::AuthFailed)?;
+        let user = self.state.auth.user(&r.name).ok_or(api::Error::AuthFailed)?;
         if user.options.is_some_and(|options| options.no_password) {
             return Err(api::Error::AuthFailed);
         }
         // Like Go etcd, suffix the token with the consistent index before this entry.
         let token = format!("{}.{}", r.simple_token, index.saturating_sub(1));
-        let auth_revision = self.s.auth.revision;
+        let auth_revision = self.state.auth.revision;
         effects.push(Effect::TokenAssigned { user: r.name.clone(), token: token.clone(), auth_revision });
-        let response = pb::AuthenticateResponse { header: self.header_now(), token };
+        let response = pb::AuthenticateResponse { header: self.response_header(), token };
         Ok(Reply::Authenticate { response, auth_revision })
     }
 
-    fn enable_auth(&mut self) -> Done {
-        if !self.s.auth.enabled {
-            let root = self.s.auth.user(ROOT_USER).ok_or(api::Error::RootUserNotExist)?;
+    fn enable_auth(&mut self) -> AuthResult {
+        if !self.state.auth.enabled {
+            let root = self.state.auth.user(ROOT_USER).ok_or(api::Error::RootUserNotExist)?;
             if !has_root_role(root) {
                 return Err(api::Error::RootRoleNotExist);
             }
-            self.s.auth.enabled = true;
+            self.state.auth.enabled = true;
             self.set(schema::AUTH, ENABLED, Some(Bytes::from_static(&[1])));
             info!("enabled authentication");
         } else {
             info!("authentication is already enabled; ignored auth enable request");
         }
-        Ok(Reply::AuthEnable(pb::AuthEnableResponse { header: self.header_now() }))
+        Ok(Reply::AuthEnable(pb::AuthEnableResponse { header: self.response_header() }))
     }
 
     fn disable_auth(&mut self, effects: &mut Vec<Effect>) -> Reply {
-        if self.s.auth.enabled {
-            self.s.auth.enabled = false;
+        if self.state.auth.enabled {
+            self.state.auth.enabled = false;
             self.set(schema::AUTH, ENABLED, Some(Bytes::from_static(&[0])));
             self.commit_auth_revision();
-            effects.push(Effect::TokensDropped);
+            effects.push(Effect::AllTokensInvalidated);
             info!("disabled authentication");
         }
-        Reply::AuthDisable(pb::AuthDisableResponse { header: self.header_now() })
+        Reply::AuthDisable(pb::AuthDisableResponse { header: self.response_header() })
     }
 
     fn auth_status(&self) -> Reply {
-        let auth = &self.s.auth;
-        let header = self.header_now();
+        let auth = &self.state.auth;
+        let header = self.response_header();
         Reply::AuthStatus(pb::AuthStatusResponse { header, enabled: auth.enabled, auth_revision: auth.revision })
     }
 
-    fn add_user(&mut self, r: pb::AuthUserAddRequest, index: u64) -> Done {
+    fn add_user(&mut self, r: pb::AuthUserAddRequest, index: u64) -> AuthResult {
         if r.name.is_empty() {
             return Err(api::Error::UserEmpty);
         }
         validate::check_name(&r.name)?;
-        if self.s.auth.user(&r.name).is_some() {
+        if self.state.auth.user(&r.name).is_some() {
             return Err(api::Error::UserAlreadyExist);
         }
         let options = r.options.unwrap_or_default();
         let password = match options.no_password {
             true => Bytes::new(),
-            false => stored(&r.name, &r.password, &r.hashed_password, index)?,
+            false => password_hash(&r.name, &r.password, &r.hashed_password, index)?,
         };
         info!("user-name" = r.name, "added a user");
         let name = r.name.clone().into();
         self.put_user(User { name, password, roles: Vec::new(), options: Some(options) });
         self.commit_auth_revision();
-        self.s.auth.password_set(&r.name);
-        Ok(Reply::AuthUserAdd(pb::AuthUserAddResponse { header: self.header_now() }))
+        self.state.auth.password_set(&r.name);
+        Ok(Reply::AuthUserAdd(pb::AuthUserAddResponse { header: self.response_header() }))
     }
 
-    fn delete_user(&mut self, name: &str, effects: &mut Vec<Effect>) -> Done {
-        if self.s.auth.enabled && name == ROOT_USER {
+    fn delete_user(&mut self, name: &str, effects: &mut Vec<Effect>) -> AuthResult {
+        if self.state.auth.enabled && name == ROOT_USER {
             tracing::error!(user_name = name, "cannot delete 'root' user");
             return Err(api::Error::InvalidAuthMgmt);
         }
         let roles = self.known_user(name)?.roles;
         info!("user-name" = name, "user-roles" = ?roles, "deleted a user");
-        Arc::make_mut(&mut self.s.auth.users).remove(name);
-        Arc::make_mut(&mut self.s.auth.permits).remove(name);
-        Arc::make_mut(&mut self.s.auth.password_revisions).remove(name);
+        Arc::make_mut(&mut self.state.auth.users).remove(name);
+        Arc::make_mut(&mut self.state.auth.range_perms).remove(name);
+        Arc::make_mut(&mut self.state.auth.password_revisions).remove(name);
         self.set(schema::AUTH_USERS, name.as_bytes(), None);
         self.commit_auth_revision();
-        effects.push(Effect::TokensOfUserDropped { user: name.to_owned() });
-        Ok(Reply::AuthUserDelete(pb::AuthUserDeleteResponse { header: self.header_now() }))
+        effects.push(Effect::UserTokensInvalidated { user: name.to_owned() });
+        Ok(Reply::AuthUserDelete(pb::AuthUserDeleteResponse { header: self.response_header() }))
     }
 
     fn change_password(
@@ -186,23 +186,23 @@ impl Store {
         r: &pb::AuthUserChangePasswordRequest,
         index: u64,
         effects: &mut Vec<Effect>,
-    ) -> Done {
+    ) -> AuthResult {
         let mut user = self.known_user(&r.name)?;
         user.password = match user.options.is_some_and(|options| options.no_password) {
             true => Bytes::new(),
-            false => stored(&r.name, &r.password, &r.hashed_password, index)?,
+            false => password_hash(&r.name, &r.password, &r.hashed_password, index)?,
         };
         info!("user-name" = r.name, "user-roles" = ?user.roles, "changed a password of a user");
         self.put_user(user);
         self.commit_auth_revision();
-        self.s.auth.password_set(&r.name);
-        effects.push(Effect::TokensOfUserDropped { user: r.name.clone() });
-        Ok(Reply::AuthUserChangePassword(pb::AuthUserChangePasswordResponse { header: self.header_now() }))
+        self.state.auth.password_set(&r.name);
+        effects.push(Effect::UserTokensInvalidated { user: r.name.clone() });
+        Ok(Reply::AuthUserChangePassword(pb::AuthUserChangePasswordResponse { header: self.response_header() }))
     }
 
-    fn grant_role(&mut self, name: &str, role: String) -> Done {
+    fn grant_role(&mut self, name: &str, role: String) -> AuthResult {
         let mut user = self.known_user(name)?;
-        if role != ROOT_ROLE && !self.s.auth.roles.contains_key(&role) {
+        if role != ROOT_ROLE && !self.state.auth.roles.contains_key(&role) {
             return Err(api::Error::RoleNotFound);
         }
         let at = user.roles.partition_point(|held| *held < role);
@@ -216,11 +216,11 @@ impl Store {
         } else {
             tracing::warn!(user_name = name, user_roles = ?user.roles, duplicate_role_name = role, "ignored grant role request to a user");
         }
-        Ok(Reply::AuthUserGrantRole(pb::AuthUserGrantRoleResponse { header: self.header_now() }))
+        Ok(Reply::AuthUserGrantRole(pb::AuthUserGrantRoleResponse { header: self.response_header() }))
     }
 
-    fn revoke_role(&mut self, name: &str, role: &str) -> Done {
-        if self.s.auth.enabled && name == ROOT_USER && role == ROOT_ROLE {
+    fn revoke_role(&mut self, name: &str, role: &str) -> AuthResult {
+        if self.state.auth.enabled && name == ROOT_USER && role == ROOT_ROLE {
             tracing::error!(user_name = name, role_name = role, "'root' user cannot revoke 'root' role");
             return Err(api::Error::InvalidAuthMgmt);
         }
@@ -239,50 +239,50 @@ impl Store {
         );
         self.put_user(user);
         self.commit_auth_revision();
-        Ok(Reply::AuthUserRevokeRole(pb::AuthUserRevokeRoleResponse { header: self.header_now() }))
+        Ok(Reply::AuthUserRevokeRole(pb::AuthUserRevokeRoleResponse { header: self.response_header() }))
     }
 
     /// Handles UserGet. Users without the root role may query only themselves.
-    fn describe_user(&self, name: &str, claim: &Claim) -> Done {
-        self.s.auth.check_admin(claim).or_else(|e| if name == claim.user { Ok(()) } else { Err(e) })?;
-        let user = self.s.auth.user(name).ok_or(api::Error::UserNotFound)?;
-        Ok(Reply::AuthUserGet(pb::AuthUserGetResponse { header: self.header_now(), roles: user.roles.clone() }))
+    fn describe_user(&self, name: &str, claim: &Claim) -> AuthResult {
+        self.state.auth.check_admin(claim).or_else(|e| if name == claim.user { Ok(()) } else { Err(e) })?;
+        let user = self.state.auth.user(name).ok_or(api::Error::UserNotFound)?;
+        Ok(Reply::AuthUserGet(pb::AuthUserGetResponse { header: self.response_header(), roles: user.roles.clone() }))
     }
 
-    fn add_role(&mut self, name: &str) -> Done {
+    fn add_role(&mut self, name: &str) -> AuthResult {
         if name.is_empty() {
             return Err(api::Error::RoleEmpty);
         }
         validate::check_name(name)?;
-        if self.s.auth.roles.contains_key(name) {
+        if self.state.auth.roles.contains_key(name) {
             return Err(api::Error::RoleAlreadyExist);
         }
         info!("role-name" = name, "created a role");
         self.put_role(Role { name: name.to_owned().into(), key_permission: Vec::new() });
         self.commit_auth_revision();
-        Ok(Reply::AuthRoleAdd(pb::AuthRoleAddResponse { header: self.header_now() }))
+        Ok(Reply::AuthRoleAdd(pb::AuthRoleAddResponse { header: self.response_header() }))
     }
 
-    fn delete_role(&mut self, name: &str) -> Done {
-        if self.s.auth.enabled && name == ROOT_ROLE {
+    fn delete_role(&mut self, name: &str) -> AuthResult {
+        if self.state.auth.enabled && name == ROOT_ROLE {
             tracing::error!(role_name = name, "cannot delete 'root' role");
             return Err(api::Error::InvalidAuthMgmt);
         }
-        if !self.s.auth.roles.contains_key(name) {
+        if !self.state.auth.roles.contains_key(name) {
             return Err(api::Error::RoleNotFound);
         }
         info!("role-name" = name, "deleted a role");
-        Arc::make_mut(&mut self.s.auth.roles).remove(name);
+        Arc::make_mut(&mut self.state.auth.roles).remove(name);
         self.set(schema::AUTH_ROLES, name.as_bytes(), None);
-        for mut user in self.holders(name) {
+        for mut user in self.users_with_role(name) {
             user.roles.retain(|role| role != name);
             self.put_user(user);
         }
         self.commit_auth_revision();
-        Ok(Reply::AuthRoleDelete(pb::AuthRoleDeleteResponse { header: self.header_now() }))
+        Ok(Reply::AuthRoleDelete(pb::AuthRoleDeleteResponse { header: self.response_header() }))
     }
 
-    fn grant_permission(&mut self, r: pb::AuthRoleGrantPermissionRequest) -> Done {
+    fn grant_permission(&mut self, r: pb::AuthRoleGrantPermissionRequest) -> AuthResult {
         let granted = r.perm.ok_or(api::Error::PermissionNotGiven)?;
         if !is_valid_range(&granted.key, &granted.range_end) {
             return Err(api::Error::InvalidAuthMgmt);
@@ -292,7 +292,7 @@ impl Store {
         let at = permissions.partition_point(|p| p.key < granted.key);
         // Like Go etcd, check only the first permission with this key, so later ones can be duplicated.
         match permissions.get_mut(at).filter(|p| p.key == granted.key && p.range_end == granted.range_end) {
-            Some(there) => there.perm_type = granted.perm_type,
+            Some(existing) => existing.perm_type = granted.perm_type,
             None => {
                 permissions.push(owned(&granted));
                 sort::sort(permissions, |a, b| a.key < b.key);
@@ -306,12 +306,12 @@ impl Store {
             "granted/updated a permission to a user"
         );
         self.put_role(role);
-        self.refresh_holders(&r.name);
+        self.refresh_role_perms(&r.name);
         self.commit_auth_revision();
-        Ok(Reply::AuthRoleGrantPermission(pb::AuthRoleGrantPermissionResponse { header: self.header_now() }))
+        Ok(Reply::AuthRoleGrantPermission(pb::AuthRoleGrantPermissionResponse { header: self.response_header() }))
     }
 
-    fn revoke_permission(&mut self, r: &pb::AuthRoleRevokePermissionRequest) -> Done {
+    fn revoke_permission(&mut self, r: &pb::AuthRoleRevokePermissionRequest) -> AuthResult {
         let mut role = self.known_role(&r.role)?;
         let held = role.key_permission.len();
         role.key_permission.retain(|p| p.key != r.key || p.range_end != r.range_end);
@@ -325,65 +325,65 @@ impl Store {
             "revoked a permission on range"
         );
         self.put_role(role);
-        self.refresh_holders(&r.role);
+        self.refresh_role_perms(&r.role);
         self.commit_auth_revision();
-        Ok(Reply::AuthRoleRevokePermission(pb::AuthRoleRevokePermissionResponse { header: self.header_now() }))
+        Ok(Reply::AuthRoleRevokePermission(pb::AuthRoleRevokePermissionResponse { header: self.response_header() }))
     }
 
     /// Handles RoleGet. Users without the root role may query only the roles that they have.
-    fn describe_role(&self, name: &str, claim: &Claim) -> Done {
-        let held = self.s.auth.has_role(&claim.user, name);
-        self.s.auth.check_admin(claim).or_else(|e| if held { Ok(()) } else { Err(e) })?;
-        let role = self.s.auth.roles.get(name).ok_or(api::Error::RoleNotFound)?;
+    fn describe_role(&self, name: &str, claim: &Claim) -> AuthResult {
+        let held = self.state.auth.has_role(&claim.user, name);
+        self.state.auth.check_admin(claim).or_else(|e| if held { Ok(()) } else { Err(e) })?;
+        let role = self.state.auth.roles.get(name).ok_or(api::Error::RoleNotFound)?;
         let all =
             Permission { perm_type: Type::Readwrite as i32, key: Bytes::new(), range_end: Bytes::from_static(&[0]) };
         let perm = if name == ROOT_ROLE { vec![all] } else { role.key_permission.clone() };
-        Ok(Reply::AuthRoleGet(pb::AuthRoleGetResponse { header: self.header_now(), perm }))
+        Ok(Reply::AuthRoleGet(pb::AuthRoleGetResponse { header: self.response_header(), perm }))
     }
 
     fn known_user(&self, name: &str) -> Result<User, api::Error> {
-        self.s.auth.user(name).cloned().ok_or(api::Error::UserNotFound)
+        self.state.auth.user(name).cloned().ok_or(api::Error::UserNotFound)
     }
 
     fn known_role(&self, name: &str) -> Result<Role, api::Error> {
-        self.s.auth.roles.get(name).map(|role| Role::clone(role)).ok_or(api::Error::RoleNotFound)
+        self.state.auth.roles.get(name).map(|role| Role::clone(role)).ok_or(api::Error::RoleNotFound)
     }
 
     /// Returns the users that have the role.
-    fn holders(&self, role: &str) -> Vec<User> {
+    fn users_with_role(&self, role: &str) -> Vec<User> {
         let holds = |user: &&Arc<User>| user.roles.iter().any(|held| held == role);
-        self.s.auth.users.values().filter(holds).map(|user| User::clone(user)).collect()
+        self.state.auth.users.values().filter(holds).map(|user| User::clone(user)).collect()
     }
 
     /// Recomputes the effective permissions of all users that have the role.
-    fn refresh_holders(&mut self, role: &str) {
-        for user in self.holders(role) {
-            self.refresh(&user);
+    fn refresh_role_perms(&mut self, role: &str) {
+        for user in self.users_with_role(role) {
+            self.refresh_user_perms(&user);
         }
     }
 
-    fn refresh(&mut self, user: &User) {
-        let permits = self.s.auth.derive(user);
-        Arc::make_mut(&mut self.s.auth.permits).insert(text(&user.name), permits);
+    fn refresh_user_perms(&mut self, user: &User) {
+        let range_perms = self.state.auth.merged_perms(user);
+        Arc::make_mut(&mut self.state.auth.range_perms).insert(text(&user.name), range_perms);
     }
 
     fn put_user(&mut self, user: User) {
         self.set(schema::AUTH_USERS, &user.name.clone(), Some(user.encode_to_vec().into()));
-        self.refresh(&user);
-        Arc::make_mut(&mut self.s.auth.users).insert(text(&user.name), Arc::new(user));
+        self.refresh_user_perms(&user);
+        Arc::make_mut(&mut self.state.auth.users).insert(text(&user.name), Arc::new(user));
     }
 
     fn put_role(&mut self, role: Role) {
         self.set(schema::AUTH_ROLES, &role.name.clone(), Some(role.encode_to_vec().into()));
-        Arc::make_mut(&mut self.s.auth.roles).insert(text(&role.name), Arc::new(role));
+        Arc::make_mut(&mut self.state.auth.roles).insert(text(&role.name), Arc::new(role));
     }
 
     fn commit_auth_revision(&mut self) {
-        self.save_auth_revision(self.s.auth.revision.wrapping_add(1));
+        self.save_auth_revision(self.state.auth.revision.wrapping_add(1));
     }
 
     fn save_auth_revision(&mut self, revision: u64) {
-        self.s.auth.revision = revision;
+        self.state.auth.revision = revision;
         self.set(schema::AUTH, REVISION, Some(revision.to_be_bytes().to_vec().into()));
     }
 }

@@ -1,12 +1,12 @@
 //! Permission checks for KV and lease requests (`authApplierV3` in Go etcd). They run when a write is applied or a read is served. An operation inside a txn needs the same permissions as on its own.
 
-use super::{Auth, Claim, Wish};
+use super::{Auth, Claim, AccessType};
 use crate::applied::Applied;
 use api::pb::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 use std::collections::BTreeSet;
 
-type Checked = Result<(), api::Error>;
+type CheckResult = Result<(), api::Error>;
 
 impl Applied {
     /// Returns the users and roles of this state.
@@ -18,27 +18,27 @@ impl Applied {
     ///
     /// # Errors
     /// Same as [`Auth::check`].
-    pub fn check_range(&self, claim: &Claim, r: &pb::RangeRequest) -> Checked {
-        self.auth.check(claim, &r.key, &r.range_end, Wish::Read)
+    pub fn check_range(&self, claim: &Claim, r: &pb::RangeRequest) -> CheckResult {
+        self.auth.check(claim, &r.key, &r.range_end, AccessType::Read)
     }
 
     /// Checks permissions for a Put. Attaching a key to a lease also requires write permission on the lease's other keys, because the caller must be able to revoke it.
     ///
     /// # Errors
     /// Same as [`Auth::check`].
-    pub fn check_put(&self, claim: &Claim, r: &pb::PutRequest) -> Checked {
+    pub fn check_put(&self, claim: &Claim, r: &pb::PutRequest) -> CheckResult {
         self.check_one_put(claim, r, &mut BTreeSet::new())
     }
 
     /// Checks one put, skipping leases in `checked_leases`. This avoids quadratic cost when a txn has 100,000 puts on a lease with as many keys.
-    fn check_one_put(&self, claim: &Claim, r: &pb::PutRequest, passed: &mut BTreeSet<i64>) -> Checked {
-        self.auth.check(claim, &r.key, &[], Wish::Write)?;
-        if !passed.contains(&r.lease) {
-            self.check_lease(claim, r.lease, Wish::Write)?;
-            passed.insert(r.lease);
+    fn check_one_put(&self, claim: &Claim, r: &pb::PutRequest, checked_leases: &mut BTreeSet<i64>) -> CheckResult {
+        self.auth.check(claim, &r.key, &[], AccessType::Write)?;
+        if !checked_leases.contains(&r.lease) {
+            self.check_lease(claim, r.lease, AccessType::Write)?;
+            checked_leases.insert(r.lease);
         }
         match r.prev_kv {
-            true => self.auth.check(claim, &r.key, &[], Wish::Read),
+            true => self.auth.check(claim, &r.key, &[], AccessType::Read),
             false => Ok(()),
         }
     }
@@ -47,10 +47,10 @@ impl Applied {
     ///
     /// # Errors
     /// Same as [`Auth::check`].
-    pub fn check_delete_range(&self, claim: &Claim, r: &pb::DeleteRangeRequest) -> Checked {
-        self.auth.check(claim, &r.key, &r.range_end, Wish::Write)?;
+    pub fn check_delete_range(&self, claim: &Claim, r: &pb::DeleteRangeRequest) -> CheckResult {
+        self.auth.check(claim, &r.key, &r.range_end, AccessType::Write)?;
         match r.prev_kv && !failpoint::mutant!("permissionForgotten") {
-            true => self.auth.check(claim, &r.key, &r.range_end, Wish::Read),
+            true => self.auth.check(claim, &r.key, &r.range_end, AccessType::Read),
             false => Ok(()),
         }
     }
@@ -59,26 +59,26 @@ impl Applied {
     ///
     /// # Errors
     /// Same as [`Auth::check`].
-    pub fn check_txn(&self, claim: &Claim, r: &pb::TxnRequest) -> Checked {
+    pub fn check_txn(&self, claim: &Claim, r: &pb::TxnRequest) -> CheckResult {
         self.check_level(claim, r, &mut BTreeSet::new())
     }
 
-    fn check_level(&self, claim: &Claim, r: &pb::TxnRequest, passed: &mut BTreeSet<i64>) -> Checked {
+    fn check_level(&self, claim: &Claim, r: &pb::TxnRequest, checked_leases: &mut BTreeSet<i64>) -> CheckResult {
         // Skip the recursive walk when authentication is disabled.
         if !self.auth.is_enabled() {
             return Ok(());
         }
-        r.compare.iter().try_for_each(|c| self.auth.check(claim, &c.key, &c.range_end, Wish::Read))?;
-        r.success.iter().chain(&r.failure).try_for_each(|op| self.check_op(claim, op, passed))
+        r.compare.iter().try_for_each(|c| self.auth.check(claim, &c.key, &c.range_end, AccessType::Read))?;
+        r.success.iter().chain(&r.failure).try_for_each(|op| self.check_op(claim, op, checked_leases))
     }
 
-    fn check_op(&self, claim: &Claim, op: &pb::RequestOp, passed: &mut BTreeSet<i64>) -> Checked {
+    fn check_op(&self, claim: &Claim, op: &pb::RequestOp, checked_leases: &mut BTreeSet<i64>) -> CheckResult {
         match &op.request {
             Some(Op::RequestRange(r)) => self.check_range(claim, r),
-            Some(Op::RequestPut(r)) => self.check_one_put(claim, r, passed),
+            Some(Op::RequestPut(r)) => self.check_one_put(claim, r, checked_leases),
             Some(Op::RequestDeleteRange(r)) => self.check_delete_range(claim, r),
             Some(Op::RequestTxn(_)) if failpoint::mutant!("permissionOfNestedTxnSkipped") => Ok(()),
-            Some(Op::RequestTxn(r)) => self.check_level(claim, r, passed),
+            Some(Op::RequestTxn(r)) => self.check_level(claim, r, checked_leases),
             None => Ok(()),
         }
     }
@@ -87,11 +87,11 @@ impl Applied {
     ///
     /// # Errors
     /// Same as [`Auth::check`].
-    pub fn check_lease(&self, claim: &Claim, id: i64, wish: Wish) -> Checked {
+    pub fn check_lease(&self, claim: &Claim, id: i64, access: AccessType) -> CheckResult {
         if self.auth.check_admin(claim).is_ok() {
             return Ok(());
         }
         let Some(lease) = self.leases.get(&id) else { return Ok(()) };
-        lease.keys.iter().try_for_each(|(key, _)| self.auth.check(claim, key, &[], wish))
+        lease.keys.iter().try_for_each(|(key, _)| self.auth.check(claim, key, &[], access))
     }
 }

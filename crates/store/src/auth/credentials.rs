@@ -56,7 +56,7 @@ impl Auth {
 impl Store {
     /// Keeps the logins of users whose password hash is the same as in `earlier`, the state that this store replaces.
     pub fn inherit_logins(&mut self, earlier: &Auth) {
-        let Auth { users, password_revisions, .. } = &mut self.s.auth;
+        let Auth { users, password_revisions, .. } = &mut self.state.auth;
         for (name, revision) in Arc::make_mut(password_revisions) {
             if let (Some(user), Some(old)) = (users.get(name), earlier.users.get(name))
                 && user.password == old.password

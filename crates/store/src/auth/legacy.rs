@@ -13,7 +13,7 @@ const PASSWORD_MAX: usize = 72;
 ///
 /// # Errors
 /// Fails if the hash is not valid base64. Like Go etcd, the error then claims that a password was given for a user without one.
-pub fn stored(name: &str, password: &str, hashed: &str, index: u64) -> Result<Bytes, api::Error> {
+pub fn password_hash(name: &str, password: &str, hashed: &str, index: u64) -> Result<Bytes, api::Error> {
     if !password.is_empty() && hashed.is_empty() {
         return hash(name, password, index);
     }
@@ -62,7 +62,7 @@ fn digit(b: u8) -> Option<u32> {
 
 impl Claim {
     /// Returns the identity in the header of a raft request.
-    pub(crate) fn of(header: Option<&api::pb::etcdserverpb::RequestHeader>) -> Claim {
+    pub(crate) fn from_header(header: Option<&api::pb::etcdserverpb::RequestHeader>) -> Claim {
         header.map_or_else(Claim::default, |h| Claim { user: h.username.clone(), revision: h.auth_revision })
     }
 }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_come_as_padded_base64() {
+    fn base64_requires_valid_padding() {
         for (text, bytes) in
             [("", &b""[..]), ("YQ==", b"a"), ("YWI=", b"ab"), ("YW\nJj", b"abc"), ("JDJh+/8A", b"$2a\xfb\xff\0")]
         {
@@ -84,10 +84,10 @@ mod tests {
     }
 
     #[test]
-    fn a_password_of_an_old_log_is_hashed_alike_everywhere() {
-        let hash = stored("alice", "secret", "", 7).unwrap();
-        assert_eq!(stored("alice", "secret", "", 7).unwrap(), hash);
-        assert_ne!(stored("alice", "secret", "", 8).unwrap(), hash);
+    fn plaintext_password_is_hashed_deterministically() {
+        let hash = password_hash("alice", "secret", "", 7).unwrap();
+        assert_eq!(password_hash("alice", "secret", "", 7).unwrap(), hash);
+        assert_ne!(password_hash("alice", "secret", "", 8).unwrap(), hash);
         let text = std::str::from_utf8(&hash).unwrap();
         assert!(text.starts_with("$2a$10$") && bcrypt::verify("secret", text).unwrap());
     }

@@ -17,7 +17,7 @@ mod check;
 mod credentials;
 mod intervals;
 mod legacy;
-mod permits;
+mod range_perms;
 mod sort;
 
 pub(crate) use apply::needs_admin;
@@ -26,7 +26,7 @@ use crate::backend::Backend;
 use crate::{Error, schema};
 use api::pb::authpb;
 use bytes::Bytes;
-use permits::Permits;
+use range_perms::RangePermissions;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ pub struct Claim {
 
 /// The kind of access that a request needs to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum AccessType {
     Read,
     Write,
 }
@@ -63,7 +63,7 @@ pub struct Auth {
     users: Arc<BTreeMap<String, Arc<authpb::User>>>,
     roles: Arc<BTreeMap<String, Arc<authpb::Role>>>,
     /// Effective key permissions of each user, derived from `users` and `roles`.
-    permits: Arc<BTreeMap<String, Arc<Permits>>>,
+    range_perms: Arc<BTreeMap<String, Arc<RangePermissions>>>,
     /// For each user, the auth revision since which this member knows the password to be unchanged. It is kept in memory
     /// only and differs between members, so applying an entry must not depend on it.
     password_revisions: Arc<BTreeMap<String, u64>>,
@@ -106,7 +106,7 @@ impl Auth {
     ///
     /// # Errors
     /// `UserEmpty` if the claim is anonymous, `AuthOldRevision` if it predates the last auth change, and `PermissionDenied` if the user lacks the permission or does not exist.
-    pub fn check(&self, claim: &Claim, key: &[u8], range_end: &[u8], wish: Wish) -> Result<(), api::Error> {
+    pub fn check(&self, claim: &Claim, key: &[u8], range_end: &[u8], access: AccessType) -> Result<(), api::Error> {
         if !self.enabled {
             return Ok(());
         }
@@ -117,8 +117,8 @@ impl Auth {
             return Err(api::Error::AuthOldRevision);
         }
         let user = self.user(&claim.user).ok_or(api::Error::PermissionDenied)?;
-        let permits = self.permits.get(&claim.user);
-        match has_root_role(user) || permits.is_some_and(|permits| permits.allow(key, range_end, wish)) {
+        let range_perms = self.range_perms.get(&claim.user);
+        match has_root_role(user) || range_perms.is_some_and(|range_perms| range_perms.allow(key, range_end, access)) {
             true => Ok(()),
             false => Err(api::Error::PermissionDenied),
         }
@@ -156,15 +156,15 @@ impl Auth {
         };
         auth.users = Arc::new(load(backend, schema::AUTH_USERS, |user: &authpb::User| &user.name)?);
         auth.roles = Arc::new(load(backend, schema::AUTH_ROLES, |role: &authpb::Role| &role.name)?);
-        let permits = auth.users.iter().map(|(name, user)| (name.clone(), auth.derive(user)));
-        auth.permits = Arc::new(permits.collect());
+        let range_perms = auth.users.iter().map(|(name, user)| (name.clone(), auth.merged_perms(user)));
+        auth.range_perms = Arc::new(range_perms.collect());
         auth.password_revisions = Arc::new(auth.users.keys().map(|name| (name.clone(), auth.revision)).collect());
         Ok(auth)
     }
 
-    fn derive(&self, user: &authpb::User) -> Arc<Permits> {
+    fn merged_perms(&self, user: &authpb::User) -> Arc<RangePermissions> {
         let roles = user.roles.iter().filter_map(|name| self.roles.get(name));
-        Arc::new(Permits::of(roles.flat_map(|role| &role.key_permission)))
+        Arc::new(RangePermissions::new(roles.flat_map(|role| &role.key_permission)))
     }
 }
 
@@ -178,8 +178,8 @@ fn load<T: api::wire::Message>(
     let mut loaded = BTreeMap::new();
     for (_, value) in backend.pairs(bucket)? {
         // Decode from a slice so that the fields are copied and do not keep the backend page in memory.
-        let item: T = api::wire::decode_stored(&value[..]).map_err(|e| crate::store::bad(bucket, &e))?;
-        let name = String::from_utf8(name(&item).to_vec()).map_err(|e| crate::store::bad(bucket, &e))?;
+        let item: T = api::wire::decode_stored(&value[..]).map_err(|e| crate::store::decode_error(bucket, &e))?;
+        let name = String::from_utf8(name(&item).to_vec()).map_err(|e| crate::store::decode_error(bucket, &e))?;
         loaded.insert(name, Arc::new(item));
     }
     Ok(loaded)

@@ -20,19 +20,19 @@ enum Hint {
 /// Sorts `items` into the same order as Go's `sort.Sort`.
 pub fn sort<T>(items: &mut [T], less: impl Fn(&T, &T) -> bool) {
     let (length, limit) = (items.len(), bits(items.len()));
-    Sorting { items, less }.sort(0, length, limit);
+    Sorter { items, less }.sort(0, length, limit);
 }
 
 fn bits(n: usize) -> u32 {
     usize::BITS - n.leading_zeros()
 }
 
-struct Sorting<'a, T, L> {
+struct Sorter<'a, T, L> {
     items: &'a mut [T],
     less: L,
 }
 
-impl<T, L: Fn(&T, &T) -> bool> Sorting<'_, T, L> {
+impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
     fn less(&self, i: usize, j: usize) -> bool {
         (self.less)(&self.items[i], &self.items[j])
     }
@@ -54,7 +54,7 @@ impl<T, L: Fn(&T, &T) -> bool> Sorting<'_, T, L> {
                 pivot = b - 1 - (pivot - a);
                 hint = Hint::Increasing;
             }
-            if balanced && partitioned && hint == Hint::Increasing && self.sort_nearly_sorted(a, b) {
+            if balanced && partitioned && hint == Hint::Increasing && self.partial_insertion_sort(a, b) {
                 return;
             }
             if a > 0 && !self.less(a - 1, pivot) {
@@ -162,7 +162,7 @@ impl<T, L: Fn(&T, &T) -> bool> Sorting<'_, T, L> {
     }
 
     /// Sorts a slice with only a few misplaced elements. Returns `false` if there are too many.
-    fn sort_nearly_sorted(&mut self, a: usize, b: usize) -> bool {
+    fn partial_insertion_sort(&mut self, a: usize, b: usize) -> bool {
         let mut i = a + 1;
         for _ in 0..MISPLACED_MAX {
             while i < b && !self.less(i, i - 1) {
@@ -254,7 +254,7 @@ mod tests {
     const GOLDEN: &str = include_str!("../../testdata/auth/sort.txt");
 
     /// Repeatedly appends and sorts elements with many duplicate keys, as grants do. Returns a checksum of the final order.
-    fn sum(seed: u64, length: u64) -> u64 {
+    fn order_checksum(seed: u64, length: u64) -> u64 {
         let mut state = seed;
         let mut draw = |n: u64| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -273,11 +273,11 @@ mod tests {
     }
 
     #[test]
-    fn equal_elements_end_up_where_go_puts_them() {
+    fn order_of_equal_elements_matches_go() {
         let mut lines = 0;
         for line in GOLDEN.lines() {
             let numbers: Vec<u64> = line.split(' ').map(|n| n.parse().unwrap()).collect();
-            assert_eq!(sum(numbers[0], numbers[1]), numbers[2], "{line}");
+            assert_eq!(order_checksum(numbers[0], numbers[1]), numbers[2], "{line}");
             lines += 1;
         }
         assert_eq!(lines, 300);

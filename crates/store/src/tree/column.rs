@@ -4,11 +4,11 @@
 //!
 //! A replaced element, and for a child its whole subtree, stays alive in the shared array. Only a few elements may therefore be overridden, and none in a short column. Otherwise a root with two children could retain an entire old tree.
 
-use super::make_room;
+use super::reserve_in_steps;
 use std::sync::Arc;
 
 /// Number of elements by which a column's capacity grows.
-const ROOM: usize = 8;
+const GROWTH_STEP: usize = 8;
 /// At most one in this many elements may be overridden before the shared base is copied.
 const CHANGED_SHARE: usize = 8;
 
@@ -34,7 +34,7 @@ impl<T> From<Vec<T>> for Column<T> {
 
 impl<T> Column<T> {
     /// Returns the elements that no clone shares, including overridden ones, in no particular order.
-    pub fn into_own(self) -> impl Iterator<Item = T> {
+    pub fn into_unshared(self) -> impl Iterator<Item = T> {
         Arc::into_inner(self.base).into_iter().flatten().chain(self.changed.into_iter().map(|(_, element)| element))
     }
 }
@@ -65,7 +65,7 @@ impl<T: Clone> Column<T> {
             return &mut self.changed[known].1;
         }
         if self.changed.len() >= self.base.len() / CHANGED_SHARE || Arc::get_mut(&mut self.base).is_some() {
-            return &mut self.all()[at];
+            return &mut self.make_mut()[at];
         }
         // The index fits in `u8`, because a node has at most 66 elements.
         self.changed.push((at as u8, self.base[at].clone()));
@@ -74,7 +74,7 @@ impl<T: Clone> Column<T> {
     }
 
     /// Returns all elements as an exclusively owned vector, copying the base if it is shared.
-    pub fn all(&mut self) -> &mut Vec<T> {
+    pub fn make_mut(&mut self) -> &mut Vec<T> {
         let base = Arc::make_mut(&mut self.base);
         for (at, element) in std::mem::take(&mut self.changed) {
             base[usize::from(at)] = element;
@@ -83,8 +83,8 @@ impl<T: Clone> Column<T> {
     }
 
     pub fn insert(&mut self, at: usize, element: T) {
-        let all = self.all();
-        make_room(all, 1, ROOM);
+        let all = self.make_mut();
+        reserve_in_steps(all, 1, GROWTH_STEP);
         all.insert(at, element);
     }
 }
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_never_changes_and_shares_what_it_can() {
+    fn clones_are_immutable_and_share_unchanged_elements() {
         let element = Arc::new(0);
         let mut column = Column::from(vec![element.clone(); 60]);
         let before = column.clone();

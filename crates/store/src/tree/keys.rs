@@ -1,13 +1,13 @@
 //! Storage for the sorted keys of a tree node.
 
-use super::{make_room, split_off};
+use super::{reserve_in_steps, split_off};
 use std::cmp::Ordering;
 use std::fmt::Debug;
 
 /// Number of keys by which a node's capacity grows.
-const ROOM: usize = 8;
+const GROWTH_STEP: usize = 8;
 /// Cap on the key length, in bytes, used to estimate how much spare capacity to reserve.
-const LONG: usize = 512;
+const RESERVE_KEY_BYTES_MAX: usize = 512;
 
 /// A sorted sequence of unique keys.
 pub trait Keys: Clone + Debug + Default {
@@ -36,12 +36,12 @@ pub trait Keys: Clone + Debug + Default {
     }
 
     /// Returns the number of keys less than `key`.
-    fn below(&self, key: &Self::Key) -> usize {
+    fn lower_bound(&self, key: &Self::Key) -> usize {
         self.search(key).unwrap_or_else(|at| at)
     }
 
     /// Returns the number of keys less than or equal to `key`.
-    fn up_to(&self, key: &Self::Key) -> usize {
+    fn upper_bound(&self, key: &Self::Key) -> usize {
         self.search(key).map_or_else(|at| at, |at| at + 1)
     }
 }
@@ -58,7 +58,7 @@ impl<T: Ord + Clone + Debug> Keys for Vec<T> {
     }
 
     fn insert(&mut self, at: usize, key: &T) {
-        make_room(self, 1, ROOM);
+        reserve_in_steps(self, 1, GROWTH_STEP);
         self.insert(at, key.clone());
     }
 
@@ -105,8 +105,8 @@ impl Keys for Strings {
 
     fn insert(&mut self, at: usize, key: &[u8]) {
         let start = self.start(at);
-        make_room(&mut self.bytes, key.len(), ROOM * key.len().clamp(1, LONG));
-        make_room(&mut self.ends, 1, ROOM);
+        reserve_in_steps(&mut self.bytes, key.len(), GROWTH_STEP * key.len().clamp(1, RESERVE_KEY_BYTES_MAX));
+        reserve_in_steps(&mut self.ends, 1, GROWTH_STEP);
         let end = self.bytes.len();
         self.bytes.extend_from_slice(key);
         self.bytes.copy_within(start..end, start + key.len());
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strings_are_a_list_of_byte_strings() {
+    fn strings_match_vec_model() {
         let mut random = 88_172_645_463_325_252_u64;
         let mut draw = |n: usize| {
             random ^= random << 13;
@@ -152,8 +152,8 @@ mod tests {
         for _ in 0..20_000 {
             let key: Vec<u8> = (0..draw(5)).map(|_| draw(3) as u8).collect();
             assert_eq!(strings.search(&key), list.binary_search(&key));
-            assert_eq!(strings.below(&key), list.partition_point(|k| *k < key));
-            assert_eq!(strings.up_to(&key), list.partition_point(|k| *k <= key));
+            assert_eq!(strings.lower_bound(&key), list.partition_point(|k| *k < key));
+            assert_eq!(strings.upper_bound(&key), list.partition_point(|k| *k <= key));
             match list.binary_search(&key) {
                 Ok(at) => {
                     strings.remove(at);

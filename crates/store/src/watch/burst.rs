@@ -18,7 +18,7 @@ pub struct Events {
 }
 
 /// Protobuf field number of `WatchResponse.events`.
-const EVENTS: u32 = 11;
+const EVENTS_FIELD: u32 = 11;
 
 /// Encodes events incrementally into one buffer.
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub(super) struct Encoder {
 
 impl Encoder {
     pub fn push(&mut self, event: &mvccpb::Event) {
-        message::encode(EVENTS, event, &mut self.out);
+        message::encode(EVENTS_FIELD, event, &mut self.out);
         self.len += 1;
     }
 
@@ -45,7 +45,7 @@ impl Encoder {
 }
 
 /// Returns the memory used by the events, including keys and values, in bytes.
-pub(super) fn bytes_of(events: &[mvccpb::Event]) -> usize {
+pub(super) fn memory_bytes(events: &[mvccpb::Event]) -> usize {
     let kv = |kv: &mvccpb::KeyValue| kv.key.len() + kv.value.len();
     let event =
         |e: &mvccpb::Event| size_of::<mvccpb::Event>() + e.kv.as_ref().map_or(0, kv) + e.prev_kv.as_ref().map_or(0, kv);
@@ -54,7 +54,7 @@ pub(super) fn bytes_of(events: &[mvccpb::Event]) -> usize {
 
 impl Events {
     pub(super) fn new(list: Vec<mvccpb::Event>) -> Arc<Events> {
-        Arc::new(Events { bytes: bytes_of(&list), len: list.len(), list: list.into(), encoded: OnceLock::new() })
+        Arc::new(Events { bytes: memory_bytes(&list), len: list.len(), list: list.into(), encoded: OnceLock::new() })
     }
 
     pub(super) fn to_vec(&self) -> Vec<mvccpb::Event> {
@@ -80,8 +80,8 @@ impl Events {
     pub fn encoded(&self) -> &Bytes {
         self.encoded.get_or_init(|| {
             let list = self.list.get().expect("either the list or the encoded form is set");
-            let mut out = Vec::with_capacity(message::encoded_len_repeated(EVENTS, list));
-            message::encode_repeated(EVENTS, list, &mut out);
+            let mut out = Vec::with_capacity(message::encoded_len_repeated(EVENTS_FIELD, list));
+            message::encode_repeated(EVENTS_FIELD, list, &mut out);
             out.into()
         })
     }

@@ -2,20 +2,20 @@
 
 use super::burst::Encoder;
 use super::hub::WatcherId;
-use super::stream::Sight;
+use super::stream::WatchFilter;
 use super::{BYTES_PER_READ, Events, REVISIONS_PER_READ};
-use crate::{Change, Error, Event, History, Pace, Prev};
+use crate::{Change, Error, Event, History, YieldHook, Prev};
 use std::cell::Cell;
 use std::sync::Arc;
 
 /// Cost reported to the yield hook for looking up a previous value, in bytes: one page.
-const FIND: usize = 4 << 10;
+const PREV_LOOKUP_COST: usize = 4 << 10;
 /// Number of revisions by which writes may outpace a history read before it stops yielding. This allows for a large first revision.
-const HEAD_START: i64 = 8;
+const SLACK_REVISIONS: i64 = 8;
 /// A history read yields only while it reads revisions at least this many times faster than they are written.
-const LEAD: i64 = 2;
+const MIN_SPEEDUP: i64 = 2;
 /// Like `MIN_SPEEDUP`, for watchers with different filters or start revisions. It is higher because the same revisions may need several reads, each with extra work in the hub.
-const LEAD_OF_CROWDS: i64 = 16;
+const MIN_SPEEDUP_MIXED: i64 = 16;
 
 /// A history read for a group of unsynced watchers, to be run on a background thread.
 #[derive(Clone, Debug, PartialEq)]
@@ -25,9 +25,9 @@ pub struct HistoryJob {
     /// Whether any of the watchers requested previous values.
     pub(super) prev: bool,
     /// The first watcher's filter. Events are pre-encoded only for this one, because only the hub knows whether the other outboxes still have capacity.
-    pub(super) sight: Sight,
+    pub(super) filter: WatchFilter,
     /// Whether all watchers start at `from` and have the same filter.
-    pub(super) alike: bool,
+    pub(super) uniform: bool,
 }
 
 /// The result of a history read.
@@ -37,20 +37,20 @@ pub struct HistoryResult {
     /// The unfiltered changes. Empty if `events` serves all watchers.
     pub(super) changes: Vec<Change>,
     /// The events that match the first watcher's filter, pre-encoded to keep that work off the hub and the network threads.
-    pub(super) seen: Arc<Events>,
-    pub(super) sight: Sight,
+    pub(super) events: Arc<Events>,
+    pub(super) filter: WatchFilter,
     /// Last revision that the read covers completely.
     pub(super) covered: i64,
     /// The store's revision at the time of the read.
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
-    gives_way_until: i64,
+    throttle_until: i64,
 }
 
 impl HistoryResult {
     /// Returns the store revision up to which the reader may keep yielding before its next read, or `i64::MAX` if the watchers have caught up. This matters because, after many writes, freeing the state that was read takes longer than the read.
-    pub fn gives_way_until(&self) -> i64 {
-        self.gives_way_until
+    pub fn throttle_until(&self) -> i64 {
+        self.throttle_until
     }
 }
 
@@ -60,55 +60,55 @@ impl HistoryJob {
     /// # Errors
     /// Fails if a backend read fails.
     pub fn run(self, history: &dyn History) -> Result<HistoryResult, Error> {
-        self.run_paced(history, &|_| (), &|| history.revision())
+        self.run_throttled(history, &|_| (), &|| history.revision())
     }
 
     /// Like `run`, but calls `yield_hook` as long as the read advances much faster than `current_revision`. It stops yielding otherwise, because a watcher that falls further behind never catches up and is canceled by the next compaction.
     ///
     /// # Errors
     /// Fails if a backend read fails.
-    pub fn run_paced(
+    pub fn run_throttled(
         self,
         history: &dyn History,
-        pace: Pace<'_>,
-        present: &dyn Fn() -> i64,
+        yield_hook: YieldHook<'_>,
+        current_revision: &dyn Fn() -> i64,
     ) -> Result<HistoryResult, Error> {
         let (revision, compact_revision) = (history.revision(), history.compact_revision());
         let from = self.from.max(compact_revision);
-        let (reached, lead) = (Cell::new(from), if self.alike { LEAD } else { LEAD_OF_CROWDS });
-        let until = |reached: i64| revision.saturating_add((reached - from) / lead + HEAD_START);
-        let pace: Pace<'_> = &|bytes| {
-            if present() <= until(reached.get()) {
-                pace(bytes);
+        let (reached, speedup) = (Cell::new(from), if self.uniform { MIN_SPEEDUP } else { MIN_SPEEDUP_MIXED });
+        let until = |reached: i64| revision.saturating_add((reached - from) / speedup + SLACK_REVISIONS);
+        let yield_hook: YieldHook<'_> = &|bytes| {
+            if current_revision() <= until(reached.get()) {
+                yield_hook(bytes);
             }
         };
-        let (mut seen, mut for_others) = (Encoder::default(), Vec::new());
+        let (mut events, mut unfiltered) = (Encoder::default(), Vec::new());
         let mut visit = |event: Event| {
             reached.set(event.kv().mod_revision);
-            pace(event.kv().key.len() + event.kv().value.len());
-            let is_seen = self.sight.wants(&event);
-            if self.alike && !is_seen {
+            yield_hook(event.kv().key.len() + event.kv().value.len());
+            let is_match = self.filter.matches(&event);
+            if self.uniform && !is_match {
                 return Ok(());
             }
-            let event = if self.prev { with_prev(history, event, pace)? } else { event };
-            if is_seen {
-                seen.push(&self.sight.present(&event).expect("previous values are loaded if the filter requests them"));
+            let event = if self.prev { with_prev(history, event, yield_hook)? } else { event };
+            if is_match {
+                events.push(&self.filter.event_to_pb(&event).expect("previous values are loaded if the filter requests them"));
             }
-            for_others.extend((!self.alike).then_some(event));
+            unfiltered.extend((!self.uniform).then_some(event));
             Ok(())
         };
         let covered = match from <= revision {
             true => history.scan(from, revision, REVISIONS_PER_READ, BYTES_PER_READ, &mut visit)?,
             false => revision,
         };
-        let (changes, seen) = (Change::all_of(&for_others, pace), seen.finish());
-        let gives_way_until = if covered < revision { until(covered) } else { i64::MAX };
-        let HistoryJob { watchers, sight, .. } = self;
-        Ok(HistoryResult { watchers, changes, seen, sight, covered, revision, compact_revision, gives_way_until })
+        let (changes, events) = (Change::group_by_revision(&unfiltered, yield_hook), events.finish());
+        let throttle_until = if covered < revision { until(covered) } else { i64::MAX };
+        let HistoryJob { watchers, filter, .. } = self;
+        Ok(HistoryResult { watchers, changes, events, filter, covered, revision, compact_revision, throttle_until })
     }
 }
 
-fn with_prev(history: &dyn History, event: Event, pace: Pace<'_>) -> Result<Event, Error> {
+fn with_prev(history: &dyn History, event: Event, yield_hook: YieldHook<'_>) -> Result<Event, Error> {
     let kv = event.kv();
     if *event.prev() != Prev::Unknown {
         return Ok(event);
@@ -119,7 +119,7 @@ fn with_prev(history: &dyn History, event: Event, pace: Pace<'_>) -> Result<Even
         true => Prev::None,
         false => history.value_at(&kv.key, kv.mod_revision - 1)?.map_or(Prev::None, Prev::Some),
     };
-    pace(FIND);
+    yield_hook(PREV_LOOKUP_COST);
     Ok(match event {
         Event::Put { kv, .. } => Event::Put { kv, prev },
         Event::Delete { kv, .. } => Event::Delete { kv, prev },

@@ -1,10 +1,10 @@
 //! The watch hub's state machine: handles watch requests and delivers events.
 
-use super::burst::{Burst, Events, bytes_of};
+use super::burst::{Burst, Events, memory_bytes};
 use super::history::{HistoryJob, HistoryResult};
 use super::index::Index;
-use super::laggards::Laggards;
-use super::stream::{Sight, Stream, Watcher};
+use super::unsynced::Unsynced;
+use super::stream::{WatchFilter, Stream, Watcher};
 use crate::Change;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -110,26 +110,26 @@ type Hit = (WatcherId, usize);
 
 /// The event list built for one watcher, cached for reuse by watchers that match the same events.
 #[derive(Debug)]
-struct Seen {
+struct CachedEvents {
     prev_kv: bool,
     /// Indexes of the included events within the change.
-    numbers: Vec<usize>,
+    indexes: Vec<usize>,
     events: Arc<Events>,
 }
 
 /// State shared between watchers while one history read is delivered.
 #[derive(Default)]
-struct Given {
+struct CatchUpState {
     /// Streams whose outbox already contains events from this read.
     served: BTreeSet<StreamId>,
     /// Event lists, keyed by the index of the first change and the filter. `None` if a required previous value was not loaded.
-    lists: BTreeMap<(usize, Sight), Option<Arc<Events>>>,
+    lists: BTreeMap<(usize, WatchFilter), Option<Arc<Events>>>,
 }
 
 /// The events to deliver to one watcher.
-struct Offered<'a> {
+struct Delivery<'a> {
     id: i64,
-    seen: &'a Arc<Events>,
+    events: &'a Arc<Events>,
     /// Whether the watcher requested fragmentation of large responses.
     fragment: bool,
 }
@@ -143,7 +143,7 @@ pub struct Hub {
     streams: BTreeMap<StreamId, Stream>,
     /// All watchers, synced or not.
     index: Index,
-    behind: Laggards,
+    unsynced: Unsynced,
     reading: bool,
     watchers: usize,
     prev_watchers: usize,
@@ -160,7 +160,7 @@ impl Hub {
             config,
             streams: BTreeMap::new(),
             index: Index::default(),
-            behind: Laggards::default(),
+            unsynced: Unsynced::default(),
             reading: false,
             watchers: 0,
             prev_watchers: 0,
@@ -175,13 +175,13 @@ impl Hub {
     }
 
     /// Returns whether any watcher is unsynced and may therefore be waiting for outbox capacity.
-    pub fn has_laggards(&self) -> bool {
-        self.behind.len() > 0
+    pub fn has_unsynced(&self) -> bool {
+        self.unsynced.len() > 0
     }
 
     /// Returns whether all watchers are unsynced and a history read is running, so that no watcher is waiting for new changes.
     pub fn only_waits_for_history(&self) -> bool {
-        self.reading && self.behind.len() == self.watchers
+        self.reading && self.unsynced.len() == self.watchers
     }
 
     /// Returns the current statistics.
@@ -189,7 +189,7 @@ impl Hub {
         Counts {
             streams: self.streams.len(),
             watchers: self.watchers,
-            slow: self.behind.len(),
+            slow: self.unsynced.len(),
             events: self.events,
             visits: self.visits,
         }
@@ -211,8 +211,8 @@ impl Hub {
             Input::HistoryRead(result) => self.catch_up(&result, out),
             Input::Credit { stream, n } => {
                 if let Some(s) = self.streams.get_mut(&stream) {
-                    s.take(n);
-                    self.behind.room(stream, s.has_room());
+                    s.dequeue(n);
+                    self.unsynced.set_has_capacity(stream, s.has_capacity());
                 }
             }
             Input::Tick { now_ms } => self.tick(now_ms, out),
@@ -229,7 +229,7 @@ impl Hub {
     ) {
         let watchers = self.streams.get(&stream).into_iter().flat_map(|s| &s.watchers);
         let denied: Vec<_> =
-            watchers.filter_map(|(id, w)| Some((*id, check(&w.sight.key, &w.sight.end).err()?))).collect();
+            watchers.filter_map(|(id, w)| Some((*id, check(&w.filter.key, &w.filter.end).err()?))).collect();
         for (watch_id, error) in denied {
             self.remove(stream, watch_id, out);
             let response = pb::WatchResponse {
@@ -255,9 +255,9 @@ impl Hub {
     /// Queues a response. `bytes` is its memory use, excluding data shared with responses already in the outbox.
     fn send_counted(&mut self, stream: StreamId, response: pb::WatchResponse, bytes: usize, out: &mut Vec<Effect>) {
         if let Some(s) = self.streams.get_mut(&stream) {
-            s.wait(bytes);
-            if !s.has_room() {
-                self.behind.room(stream, false);
+            s.enqueue(bytes);
+            if !s.has_capacity() {
+                self.unsynced.set_has_capacity(stream, false);
             }
             out.push(Effect::Send { stream, response });
         }
@@ -310,17 +310,17 @@ impl Hub {
         }
         let (revision, header) = (self.revision, Some(self.header(self.revision)));
         let Some(s) = self.streams.get_mut(&stream) else { return Ok(()) };
-        if r.watch_id != 0 && s.taken(r.watch_id) {
+        if r.watch_id != 0 && s.is_id_in_use(r.watch_id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
-        let id = if r.watch_id == 0 { s.draw_id() } else { r.watch_id };
+        let id = if r.watch_id == 0 { s.allocate_id() } else { r.watch_id };
         let synced = r.start_revision == 0 || r.start_revision > revision;
         let next = if r.start_revision == 0 { revision + 1 } else { r.start_revision };
         self.index.insert(&key, &end, (stream, id));
         self.watchers += 1;
         s.watchers.insert(id, Watcher::new(r, key, end, next, synced));
         if !synced {
-            self.behind.insert((next, (stream, id)));
+            self.unsynced.insert((next, (stream, id)));
         }
         if r.prev_kv {
             self.prev_watchers += 1;
@@ -349,10 +349,10 @@ impl Hub {
 
     fn remove(&mut self, stream: StreamId, id: i64, out: &mut Vec<Effect>) -> bool {
         let Some(w) = self.streams.get_mut(&stream).and_then(|s| s.watchers.remove(&id)) else { return false };
-        self.index.remove(&w.sight.key, &w.sight.end, (stream, id));
+        self.index.remove(&w.filter.key, &w.filter.end, (stream, id));
         self.watchers -= 1;
-        self.behind.remove((w.next, (stream, id)));
-        if w.sight.prev_kv {
+        self.unsynced.remove((w.next, (stream, id)));
+        if w.filter.prev_kv {
             self.prev_watchers -= 1;
             if self.prev_watchers == 0 {
                 out.push(Effect::WantPrev(false));
@@ -367,14 +367,14 @@ impl Hub {
             self.remove(stream, id, out);
         }
         self.streams.remove(&stream);
-        self.behind.room(stream, true);
+        self.unsynced.set_has_capacity(stream, true);
     }
 
     /// Handles a progress request. Responds only if all of the stream's watchers are caught up and its outbox is not full.
     fn progress(&mut self, stream: StreamId, out: &mut Vec<Effect>) {
         let revision = self.revision;
         let Some(s) = self.streams.get(&stream) else { return };
-        if s.has_room() && !s.watchers.is_empty() && s.watchers.values().all(|w| w.is_at(revision)) {
+        if s.has_capacity() && !s.watchers.is_empty() && s.watchers.values().all(|w| w.is_synced_at(revision)) {
             let response =
                 pb::WatchResponse { header: Some(self.header(revision)), watch_id: -1, ..Default::default() };
             self.send(stream, response, out);
@@ -383,11 +383,11 @@ impl Hub {
 
     fn tick(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
         let revision = self.revision;
-        let mut told = Vec::new();
+        let mut due = Vec::new();
         for (stream, s) in &mut self.streams {
-            told.extend(s.tick(now_ms, revision).into_iter().map(|id| (*stream, id)));
+            due.extend(s.tick(now_ms, revision).into_iter().map(|id| (*stream, id)));
         }
-        for (stream, watch_id) in told {
+        for (stream, watch_id) in due {
             let response = pb::WatchResponse { header: Some(self.header(revision)), watch_id, ..Default::default() };
             self.send(stream, response, out);
         }
@@ -399,17 +399,17 @@ impl Hub {
         self.term = term;
         for change in changes {
             self.revision = self.revision.max(change.revision);
-            let hits = self.interested(change);
+            let hits = self.match_watchers(change);
             let mut last = None;
             for hits in hits.chunk_by(|((a, _), _), ((b, _), _)| a == b) {
-                self.offer(hits, change, &mut last, out);
+                self.notify_stream(hits, change, &mut last, out);
             }
         }
         self.revision = self.revision.max(revision);
     }
 
     /// Returns the matching `(watcher, event index)` pairs, sorted by watcher. Collecting them avoids comparing every event with every watcher, and a pair is small relative to the event that is then sent.
-    fn interested(&mut self, change: &Change) -> Vec<Hit> {
+    fn match_watchers(&mut self, change: &Change) -> Vec<Hit> {
         let mut hits = Vec::new();
         for (n, event) in change.events.iter().enumerate() {
             self.visits += self.index.find(&event.kv().key, |watcher| hits.push((watcher, n)));
@@ -419,41 +419,41 @@ impl Hub {
     }
 
     /// Sends one revision's events to a stream's synced watchers, or marks them unsynced at that revision. `last` caches the previous watcher's event list, which can usually be reused.
-    fn offer(&mut self, hits: &[Hit], change: &Change, last: &mut Option<Seen>, out: &mut Vec<Effect>) {
+    fn notify_stream(&mut self, hits: &[Hit], change: &Change, last: &mut Option<CachedEvents>, out: &mut Vec<Effect>) {
         let Some(&((stream, _), _)) = hits.first() else { return };
         let header = self.header(change.revision);
         let Some(s) = self.streams.get_mut(&stream) else { return };
         let (mut burst, mut fragmented): (Option<Burst>, _) = (None, Vec::new());
         for hits in hits.chunk_by(|(a, _), (b, _)| a == b) {
-            let Some(Offered { id, seen, fragment }) = take_up(s, &mut self.behind, hits, change, last) else {
+            let Some(Delivery { id, events, fragment }) = prepare_delivery(s, &mut self.unsynced, hits, change, last) else {
                 continue;
             };
             if fragment {
                 s.reserved += 1;
-                fragmented.push((id, seen.clone()));
+                fragmented.push((id, events.clone()));
                 continue;
             }
-            self.events += seen.len() as u64;
+            self.events += events.len() as u64;
             match &mut burst {
-                Some(burst) if Arc::ptr_eq(&burst.events, seen) => {
-                    s.join();
+                Some(burst) if Arc::ptr_eq(&burst.events, events) => {
+                    s.extend_burst();
                     burst.watch_ids.push(id);
                 }
                 _ => {
-                    s.wait(seen.bytes());
-                    let next = Burst { header, watch_ids: vec![id], events: seen.clone() };
+                    s.enqueue(events.bytes());
+                    let next = Burst { header, watch_ids: vec![id], events: events.clone() };
                     out.extend(burst.replace(next).map(|burst| Effect::SendBurst { stream, burst }));
                 }
             }
         }
         out.extend(burst.map(|burst| Effect::SendBurst { stream, burst }));
-        if !s.has_room() {
-            self.behind.room(stream, false);
+        if !s.has_capacity() {
+            self.unsynced.set_has_capacity(stream, false);
         }
         // Release the slots reserved for fragmenting watchers, which now use them. Their fragments may take additional slots.
         s.reserved = 0;
-        for (id, seen) in fragmented {
-            self.deliver((stream, id), seen.to_vec(), change.revision, false, out);
+        for (id, events) in fragmented {
+            self.deliver((stream, id), events.to_vec(), change.revision, false, out);
         }
     }
 
@@ -474,7 +474,7 @@ impl Hub {
         let Some(w) = self.streams.get_mut(&stream).and_then(|s| s.watchers.get_mut(&watch_id)) else { return };
         w.active = true;
         for part in w.split(response, limit) {
-            let bytes = if shared { size_of_val(part.events.as_slice()) } else { bytes_of(&part.events) };
+            let bytes = if shared { size_of_val(part.events.as_slice()) } else { memory_bytes(&part.events) };
             self.send_counted(stream, part, bytes, out);
         }
     }
@@ -495,7 +495,7 @@ impl Hub {
                     w.next = w.next.max(if failpoint::mutant!("eventsDoubled") { before } else { before + 1 });
                     if w.next <= self.revision {
                         w.synced = false;
-                        self.behind.insert((w.next, (*stream, *id)));
+                        self.unsynced.insert((w.next, (*stream, *id)));
                     }
                 }
             }
@@ -507,38 +507,38 @@ impl Hub {
         if self.reading {
             return;
         }
-        let chosen = self.behind.choose(self.revision);
+        let chosen = self.unsynced.choose(self.revision);
         let Some((from, _)) = chosen.first().copied() else { return };
-        let (mut prev, mut sight, mut alike) = (false, None, true);
+        let (mut prev, mut filter, mut uniform) = (false, None, true);
         for (next, (stream, id)) in &chosen {
             if let Some(w) = self.streams.get_mut(stream).and_then(|s| s.watchers.get_mut(id)) {
                 w.reading = true;
-                prev |= w.sight.prev_kv;
-                alike &= *sight.get_or_insert_with(|| w.sight.clone()) == w.sight && *next == from;
+                prev |= w.filter.prev_kv;
+                uniform &= *filter.get_or_insert_with(|| w.filter.clone()) == w.filter && *next == from;
             }
         }
-        let sight = sight.expect("every unsynced watcher exists in its stream");
+        let filter = filter.expect("every unsynced watcher exists in its stream");
         let watchers = chosen.into_iter().map(|(_, watcher)| watcher).collect();
         self.reading = true;
-        out.push(Effect::ReadHistory { job: HistoryJob { watchers, from, prev, sight, alike } });
+        out.push(Effect::ReadHistory { job: HistoryJob { watchers, from, prev, filter, uniform } });
     }
 
     fn catch_up(&mut self, read: &HistoryResult, out: &mut Vec<Effect>) {
         self.reading = false;
-        let mut given = Given::default();
-        given.lists.insert((0, read.sight.clone()), Some(read.seen.clone()));
+        let mut state = CatchUpState::default();
+        state.lists.insert((0, read.filter.clone()), Some(read.events.clone()));
         for watcher in &read.watchers {
-            self.catch_up_one(*watcher, read, &mut given, out);
+            self.catch_up_one(*watcher, read, &mut state, out);
         }
     }
 
-    fn catch_up_one(&mut self, watcher: WatcherId, read: &HistoryResult, given: &mut Given, out: &mut Vec<Effect>) {
+    fn catch_up_one(&mut self, watcher: WatcherId, read: &HistoryResult, state: &mut CatchUpState, out: &mut Vec<Effect>) {
         let (stream, id) = watcher;
         let Some(s) = self.streams.get_mut(&stream) else { return };
-        let room = s.has_room();
+        let has_capacity = s.has_capacity();
         // `reading` is false if the watcher was canceled during the read and a new one reused its ID.
         let Some(w) = s.watchers.get_mut(&id) else { return };
-        if !std::mem::replace(&mut w.reading, false) || !room {
+        if !std::mem::replace(&mut w.reading, false) || !has_capacity {
             return;
         }
         if w.next < read.compact_revision {
@@ -548,23 +548,23 @@ impl Hub {
             return;
         }
         let first = read.changes.partition_point(|c| c.revision < w.next);
-        let list = given
+        let list = state
             .lists
-            .entry((first, w.sight.clone()))
-            .or_insert_with(|| w.sight.past(&read.changes[first..]).map(Events::new));
+            .entry((first, w.filter.clone()))
+            .or_insert_with(|| w.filter.matching_events(&read.changes[first..]).map(Events::new));
         // The read did not load the previous values that this watcher needs, so it waits for another read.
         let Some(events) = list.clone() else { return };
-        self.behind.remove((w.next, watcher));
+        self.unsynced.remove((w.next, watcher));
         w.next = read.covered + 1;
         w.synced = read.covered >= self.revision;
         if !w.synced {
-            self.behind.insert((w.next, watcher));
+            self.unsynced.insert((w.next, watcher));
         }
         let fragment = w.fragment;
         if events.len() == 0 {
             return;
         }
-        let shared = !given.served.insert(stream);
+        let shared = !state.served.insert(stream);
         match fragment {
             true => self.deliver(watcher, events.to_vec(), read.revision, shared, out),
             false => self.deliver_list(watcher, events, read.revision, shared, out),
@@ -588,16 +588,16 @@ impl Hub {
             Some(Effect::SendBurst { stream: last, burst })
                 if *last == stream && Arc::ptr_eq(&burst.events, &events) =>
             {
-                s.join();
+                s.extend_burst();
                 burst.watch_ids.push(id);
             }
             _ => {
-                s.wait(if shared { events.list_bytes() } else { events.bytes() });
+                s.enqueue(if shared { events.list_bytes() } else { events.bytes() });
                 out.push(Effect::SendBurst { stream, burst: Burst { header, watch_ids: vec![id], events } });
             }
         }
-        if !s.has_room() {
-            self.behind.room(stream, false);
+        if !s.has_capacity() {
+            self.unsynced.set_has_capacity(stream, false);
         }
     }
 
@@ -623,41 +623,41 @@ fn cancel_reason(error: &api::Error) -> String {
 }
 
 /// Returns the events of `change` to send to one watcher, and advances it. Returns `None` if no event matches, or if the watcher is or becomes unsynced.
-fn take_up<'a>(
+fn prepare_delivery<'a>(
     s: &mut Stream,
-    behind: &mut Laggards,
+    unsynced: &mut Unsynced,
     hits: &[Hit],
     change: &Change,
-    last: &'a mut Option<Seen>,
-) -> Option<Offered<'a>> {
+    last: &'a mut Option<CachedEvents>,
+) -> Option<Delivery<'a>> {
     let &(watcher, _) = hits.first()?;
-    let room = s.has_room();
+    let has_capacity = s.has_capacity();
     let w = s.watchers.get_mut(&watcher.1)?;
     if !w.synced || w.next > change.revision {
         return None;
     }
     // The index already matched the keys, so only the event type filters remain.
-    let wanted = || hits.iter().map(|(_, n)| *n).filter(|n| w.sight.wants_kind(&change.events[*n]));
+    let wanted = || hits.iter().map(|(_, n)| *n).filter(|n| w.filter.matches_kind(&change.events[*n]));
     wanted().next()?;
-    let is_same = |last: &Seen| last.prev_kv == w.sight.prev_kv && wanted().eq(last.numbers.iter().copied());
-    let seen = if !room {
+    let is_same = |last: &CachedEvents| last.prev_kv == w.filter.prev_kv && wanted().eq(last.indexes.iter().copied());
+    let events = if !has_capacity {
         None
     } else if last.as_ref().is_some_and(is_same) {
         last.as_mut()
     } else {
-        let list = wanted().map(|n| w.sight.present(&change.events[n])).collect::<Option<_>>();
+        let list = wanted().map(|n| w.filter.event_to_pb(&change.events[n])).collect::<Option<_>>();
         list.map(|list| {
-            last.insert(Seen { prev_kv: w.sight.prev_kv, numbers: wanted().collect(), events: Events::new(list) })
+            last.insert(CachedEvents { prev_kv: w.filter.prev_kv, indexes: wanted().collect(), events: Events::new(list) })
         })
     };
-    let Some(Seen { events: seen, .. }) = seen else {
+    let Some(CachedEvents { events, .. }) = events else {
         w.next = change.revision;
         w.synced = false;
-        behind.insert((w.next, watcher));
+        unsynced.insert((w.next, watcher));
         return None;
     };
     w.next = change.revision + 1;
     w.active = true;
     let fragment = w.fragment;
-    Some(Offered { id: watcher.1, seen, fragment })
+    Some(Delivery { id: watcher.1, events, fragment })
 }

@@ -16,7 +16,7 @@ pub(super) struct Index {
 }
 
 fn interval_end(end: &Bytes) -> End {
-    if end.as_ref() == [0] { End::Never } else { End::Before(end.clone()) }
+    if end.as_ref() == [0] { End::Unbounded } else { End::Before(end.clone()) }
 }
 
 impl Index {
@@ -57,7 +57,7 @@ mod tests {
         prop::collection::vec(0..3_u8, 1..4).prop_map(Bytes::from)
     }
 
-    fn holds(key: &Bytes, end: &Bytes, probe: &Bytes) -> bool {
+    fn range_contains(key: &Bytes, end: &Bytes, probe: &Bytes) -> bool {
         match end.as_ref() {
             [] => probe == key,
             [0] => probe >= key,
@@ -86,7 +86,7 @@ mod tests {
                 }
             }
             for probe in probes {
-                let hits = model.iter().filter(|(_, key, end)| holds(key, end, &probe));
+                let hits = model.iter().filter(|(_, key, end)| range_contains(key, end, &probe));
                 let mut expected: Vec<WatcherId> = hits.map(|(watcher, ..)| *watcher).collect();
                 let mut found = Vec::new();
                 index.find(&probe, |watcher| found.push(watcher));

@@ -14,14 +14,14 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum End {
     Before(Bytes),
-    Never,
+    Unbounded,
 }
 
 impl End {
-    fn is_behind(&self, key: &[u8]) -> bool {
+    fn is_after(&self, key: &[u8]) -> bool {
         match self {
             End::Before(end) => key < end.as_ref(),
-            End::Never => true,
+            End::Unbounded => true,
         }
     }
 }
@@ -31,7 +31,7 @@ struct Node<T> {
     start: Bytes,
     end: End,
     members: BTreeSet<T>,
-    furthest: End,
+    max_end: End,
     height: u8,
     left: Link<T>,
     right: Link<T>,
@@ -70,14 +70,14 @@ impl<T: Ord> Intervals<T> {
 
 fn find<T>(link: &Link<T>, key: &[u8], hit: &mut impl FnMut(&T)) -> u64 {
     let Some(node) = link else { return 0 };
-    if !node.furthest.is_behind(key) {
+    if !node.max_end.is_after(key) {
         return 1;
     }
     let visits = 1 + find(&node.left, key, hit);
     if node.start.as_ref() > key {
         return visits;
     }
-    if node.end.is_behind(key) {
+    if node.end.is_after(key) {
         node.members.iter().for_each(&mut *hit);
     }
     visits + find(&node.right, key, hit)
@@ -85,8 +85,8 @@ fn find<T>(link: &Link<T>, key: &[u8], hit: &mut impl FnMut(&T)) -> u64 {
 
 fn insert<T: Ord>(link: Link<T>, start: Bytes, end: End, member: T) -> Box<Node<T>> {
     let Some(mut node) = link else {
-        let (members, furthest) = (BTreeSet::from([member]), end.clone());
-        return Box::new(Node { start, end, members, furthest, height: 1, left: None, right: None });
+        let (members, max_end) = (BTreeSet::from([member]), end.clone());
+        return Box::new(Node { start, end, members, max_end, height: 1, left: None, right: None });
     };
     match node.compare(&start, &end) {
         Ordering::Less => node.left = Some(insert(node.left.take(), start, end, member)),
@@ -139,20 +139,20 @@ fn height<T>(link: &Link<T>) -> u8 {
 fn balance<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
     let (left, right) = (height(&node.left), height(&node.right));
     if left > right + 1 {
-        node.left = node.left.map(|left| if height(&left.left) < height(&left.right) { turn_left(left) } else { left });
-        return turn_right(node);
+        node.left = node.left.map(|left| if height(&left.left) < height(&left.right) { rotate_left(left) } else { left });
+        return rotate_right(node);
     }
     if right > left + 1 {
         node.right =
-            node.right.map(|right| if height(&right.right) < height(&right.left) { turn_right(right) } else { right });
-        return turn_left(node);
+            node.right.map(|right| if height(&right.right) < height(&right.left) { rotate_right(right) } else { right });
+        return rotate_left(node);
     }
     node.update();
     node
 }
 
 /// Rotates right, making the left child the root, and updates the moved nodes.
-fn turn_right<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
+fn rotate_right<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
     if let Some(mut top) = node.left.take() {
         node.left = top.right.take();
         node.update();
@@ -164,7 +164,7 @@ fn turn_right<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
 }
 
 /// Rotates left, making the right child the root, and updates the moved nodes.
-fn turn_left<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
+fn rotate_left<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
     if let Some(mut top) = node.right.take() {
         node.right = top.left.take();
         node.update();
@@ -182,9 +182,9 @@ impl<T> Node<T> {
 
     fn update(&mut self) {
         self.height = 1 + height(&self.left).max(height(&self.right));
-        let below = [&self.left, &self.right].into_iter().flatten().map(|side| &side.furthest);
-        let furthest = below.fold(&self.end, |furthest, end| furthest.max(end)).clone();
-        self.furthest = furthest;
+        let below = [&self.left, &self.right].into_iter().flatten().map(|side| &side.max_end);
+        let max_end = below.fold(&self.end, |max_end, end| max_end.max(end)).clone();
+        self.max_end = max_end;
     }
 }
 
@@ -201,7 +201,7 @@ mod tests {
         let (l, r) = (height(&node.left), height(&node.right));
         assert!(l.abs_diff(r) <= 1 && node.height == 1 + l.max(r) && !node.members.is_empty());
         let sides = || [&node.left, &node.right].into_iter().flatten();
-        assert_eq!(Some(&node.furthest), sides().map(|s| &s.furthest).chain([&node.end]).max());
+        assert_eq!(Some(&node.max_end), sides().map(|s| &s.max_end).chain([&node.end]).max());
         assert!(node.left.as_ref().is_none_or(|s| node.compare(&s.start, &s.end).is_lt()));
         assert!(node.right.as_ref().is_none_or(|s| node.compare(&s.start, &s.end).is_gt()));
         left + 1 + right
@@ -212,14 +212,14 @@ mod tests {
     }
 
     fn end() -> impl Strategy<Value = End> {
-        prop_oneof![4 => key().prop_map(End::Before), 1 => Just(End::Never)]
+        prop_oneof![4 => key().prop_map(End::Before), 1 => Just(End::Unbounded)]
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(300) })]
 
         #[test]
-        fn it_finds_what_a_scan_finds(
+        fn find_matches_linear_scan(
             steps in prop::collection::vec((0..5_u8, key(), end(), 0..4_u32), 1..200),
             probes in prop::collection::vec(key(), 1..20),
         ) {
@@ -242,7 +242,7 @@ mod tests {
                 prop_assert_eq!(check(&tree.root), model.len());
             }
             for probe in probes {
-                let holds = |(start, end): &(Bytes, End)| *start <= probe && end.is_behind(&probe);
+                let holds = |(start, end): &(Bytes, End)| *start <= probe && end.is_after(&probe);
                 let hits: Vec<_> = model.iter().filter(|(interval, _)| holds(interval)).collect();
                 let expected: Vec<u32> = hits.iter().flat_map(|(_, members)| members.iter().copied()).collect();
                 let mut found = Vec::new();
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn intervals_in_order_make_no_deep_tree() {
+    fn sorted_inserts_keep_tree_balanced() {
         let name = |n: u32| Bytes::from(format!("{n:06}"));
         let mut tree = Intervals::default();
         (0..5_000).for_each(|n| tree.insert(name(n), End::Before(name(n + 1)), n));

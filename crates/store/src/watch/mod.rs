@@ -22,7 +22,7 @@ mod history;
 mod hub;
 mod index;
 mod intervals;
-mod laggards;
+mod unsynced;
 mod stream;
 
 #[cfg(test)]

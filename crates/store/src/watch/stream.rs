@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// The options and delivery state of one watcher.
 #[derive(Debug)]
 pub(super) struct Watcher {
-    pub sight: Sight,
+    pub filter: WatchFilter,
     /// The requested start revision, or 0 to watch from now on.
     start: i64,
     /// First revision that the watcher has not received.
@@ -27,7 +27,7 @@ pub(super) struct Watcher {
 
 /// The options that determine which events a watcher receives and in what form. Watchers with equal filters can share event lists.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Sight {
+pub(super) struct WatchFilter {
     pub key: Bytes,
     /// The range end. Empty selects only `key`, and `\0` selects all keys from `key` onward.
     pub end: Bytes,
@@ -36,7 +36,7 @@ pub(super) struct Sight {
     pub prev_kv: bool,
 }
 
-impl Sight {
+impl WatchFilter {
     fn covers(&self, key: &[u8]) -> bool {
         match self.end.as_ref() {
             [] => key == self.key.as_ref(),
@@ -45,12 +45,12 @@ impl Sight {
         }
     }
 
-    pub fn wants(&self, event: &Event) -> bool {
-        self.wants_kind(event) && self.covers(&event.kv().key)
+    pub fn matches(&self, event: &Event) -> bool {
+        self.matches_kind(event) && self.covers(&event.kv().key)
     }
 
     /// Returns whether the event passes the `NOPUT` and `NODELETE` filters.
-    pub fn wants_kind(&self, event: &Event) -> bool {
+    pub fn matches_kind(&self, event: &Event) -> bool {
         match event {
             Event::Put { .. } => !self.no_put,
             Event::Delete { .. } => !self.no_delete,
@@ -58,7 +58,7 @@ impl Sight {
     }
 
     /// Converts an event to its protobuf form. Returns `None` if the watcher needs a previous value that was not captured.
-    pub fn present(&self, event: &Event) -> Option<mvccpb::Event> {
+    pub fn event_to_pb(&self, event: &Event) -> Option<mvccpb::Event> {
         let prev_kv = match (self.prev_kv, event.prev()) {
             (false, _) | (true, Prev::None) => None,
             (true, Prev::Some(kv)) => Some((**kv).clone()),
@@ -72,16 +72,16 @@ impl Sight {
     }
 
     /// Returns the matching events of `changes` in protobuf form, or `None` if a required previous value was not loaded.
-    pub fn past(&self, changes: &[Change]) -> Option<Vec<mvccpb::Event>> {
-        let wanted = changes.iter().flat_map(|c| c.events.iter()).filter(|event| self.wants(event));
-        wanted.map(|event| self.present(event)).collect()
+    pub fn matching_events(&self, changes: &[Change]) -> Option<Vec<mvccpb::Event>> {
+        let wanted = changes.iter().flat_map(|c| c.events.iter()).filter(|event| self.matches(event));
+        wanted.map(|event| self.event_to_pb(event)).collect()
     }
 }
 
 impl Watcher {
     pub fn new(r: &pb::WatchCreateRequest, key: Bytes, end: Bytes, next: i64, synced: bool) -> Watcher {
         use pb::watch_create_request::FilterType;
-        let sight = Sight {
+        let filter = WatchFilter {
             key,
             end,
             no_put: r.filters.contains(&(FilterType::Noput as i32)),
@@ -89,7 +89,7 @@ impl Watcher {
             prev_kv: r.prev_kv,
         };
         Watcher {
-            sight,
+            filter,
             start: r.start_revision,
             next,
             synced,
@@ -101,7 +101,7 @@ impl Watcher {
     }
 
     /// Returns whether it is safe to report progress at `revision`: the watcher has received all events up to it and none beyond. Returns `false` if its start revision is still in the future.
-    pub fn is_at(&self, revision: i64) -> bool {
+    pub fn is_synced_at(&self, revision: i64) -> bool {
         (self.synced || failpoint::mutant!("progressEarly")) && self.start <= revision && self.next <= revision + 1
     }
 
@@ -140,7 +140,7 @@ fn field_len(event: usize) -> usize {
 
 /// An outbox slot, which holds one response or all responses of a burst.
 #[derive(Debug)]
-struct Place {
+struct OutboxSlot {
     /// Number of responses that the client has not read yet. At least 1.
     responses: usize,
     /// Memory held until the slot's last response is read, in bytes.
@@ -154,9 +154,9 @@ pub(super) struct Stream {
     /// IDs of watchers that the server canceled because of a compaction. They stay reserved until the client cancels them too.
     pub compacted: BTreeSet<i64>,
     /// Slots with responses that the client has not read yet, oldest first.
-    waiting: VecDeque<Place>,
+    outbox: VecDeque<OutboxSlot>,
     /// Total memory held by the outbox, in bytes.
-    waiting_bytes: usize,
+    outbox_bytes: usize,
     outbox_max: usize,
     /// Number of outbox slots reserved for responses that are about to be queued.
     pub reserved: usize,
@@ -164,7 +164,7 @@ pub(super) struct Stream {
     tick_ms: u64,
     interval_ms: u64,
     /// Idle watchers whose progress notification was delayed because the outbox was full.
-    owed: BTreeSet<i64>,
+    pending_progress: BTreeSet<i64>,
 }
 
 impl Stream {
@@ -172,56 +172,56 @@ impl Stream {
         Stream {
             watchers: BTreeMap::new(),
             compacted: BTreeSet::new(),
-            waiting: VecDeque::new(),
-            waiting_bytes: 0,
+            outbox: VecDeque::new(),
+            outbox_bytes: 0,
             outbox_max,
             reserved: 0,
             next_id: 0,
             tick_ms: now_ms.saturating_add(interval_ms),
             interval_ms,
-            owed: BTreeSet::new(),
+            pending_progress: BTreeSet::new(),
         }
     }
 
-    pub fn taken(&self, id: i64) -> bool {
+    pub fn is_id_in_use(&self, id: i64) -> bool {
         self.watchers.contains_key(&id) || self.compacted.contains(&id)
     }
 
-    pub fn draw_id(&mut self) -> i64 {
-        while self.taken(self.next_id) {
+    pub fn allocate_id(&mut self) -> i64 {
+        while self.is_id_in_use(self.next_id) {
             self.next_id += 1;
         }
         self.next_id += 1;
         self.next_id - 1
     }
 
-    pub fn has_room(&self) -> bool {
-        self.waiting.len() + self.reserved < self.outbox_max && self.waiting_bytes < OUTBOX_BYTES
+    pub fn has_capacity(&self) -> bool {
+        self.outbox.len() + self.reserved < self.outbox_max && self.outbox_bytes < OUTBOX_BYTES
             || failpoint::mutant!("outboxUnbounded")
     }
 
     /// Accounts for a new response in the outbox. `bytes` is its memory use, excluding data shared with earlier responses.
-    pub fn wait(&mut self, bytes: usize) {
-        self.waiting.push_back(Place { responses: 1, bytes });
-        self.waiting_bytes += bytes;
+    pub fn enqueue(&mut self, bytes: usize) {
+        self.outbox.push_back(OutboxSlot { responses: 1, bytes });
+        self.outbox_bytes += bytes;
     }
 
     /// Adds one watcher to the most recent burst, which costs only the size of its ID.
-    pub fn join(&mut self) {
-        let place = self.waiting.back_mut().expect("a pending burst has an outbox slot");
-        place.responses += 1;
-        place.bytes += size_of::<i64>();
-        self.waiting_bytes += size_of::<i64>();
+    pub fn extend_burst(&mut self) {
+        let slot = self.outbox.back_mut().expect("a pending burst has an outbox slot");
+        slot.responses += 1;
+        slot.bytes += size_of::<i64>();
+        self.outbox_bytes += size_of::<i64>();
     }
 
     /// Removes the oldest `n` responses, which the client has read.
-    pub fn take(&mut self, mut n: usize) {
-        while let Some(place) = self.waiting.pop_front_if(|place| place.responses <= n) {
-            n -= place.responses;
-            self.waiting_bytes -= place.bytes;
+    pub fn dequeue(&mut self, mut n: usize) {
+        while let Some(slot) = self.outbox.pop_front_if(|slot| slot.responses <= n) {
+            n -= slot.responses;
+            self.outbox_bytes -= slot.bytes;
         }
-        if let Some(place) = self.waiting.front_mut() {
-            place.responses -= n;
+        if let Some(slot) = self.outbox.front_mut() {
+            slot.responses -= n;
         }
     }
 
@@ -231,21 +231,21 @@ impl Stream {
             self.tick_ms = now_ms.saturating_add(self.interval_ms);
             for (id, w) in &mut self.watchers {
                 let idle = !std::mem::replace(&mut w.active, false);
-                if w.progress && idle && w.is_at(revision) {
-                    self.owed.insert(*id);
+                if w.progress && idle && w.is_synced_at(revision) {
+                    self.pending_progress.insert(*id);
                 }
             }
         }
-        let mut room = if self.has_room() { self.outbox_max - self.waiting.len() } else { 0 };
-        let mut told = Vec::new();
-        while room > 0
-            && let Some(id) = self.owed.pop_first()
+        let mut free_slots = if self.has_capacity() { self.outbox_max - self.outbox.len() } else { 0 };
+        let mut due = Vec::new();
+        while free_slots > 0
+            && let Some(id) = self.pending_progress.pop_first()
         {
-            if self.watchers.get(&id).is_some_and(|w| w.progress && !w.active && w.is_at(revision)) {
-                told.push(id);
-                room -= 1;
+            if self.watchers.get(&id).is_some_and(|w| w.progress && !w.active && w.is_synced_at(revision)) {
+                due.push(id);
+                free_slots -= 1;
             }
         }
-        told
+        due
     }
 }

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 #[derive(Default)]
-struct Past {
+struct FakeHistory {
     changes: Vec<Change>,
     compacted: i64,
     /// Number of `value_at` calls.
     looked_up: AtomicUsize,
 }
 
-impl Past {
+impl FakeHistory {
     fn put(&mut self, key: &str) -> Change {
         let revision = self.changes.len() as i64 + 2;
         let kv = KeyValue { key: key.to_owned().into(), mod_revision: revision, version: 1, ..Default::default() };
@@ -27,20 +27,20 @@ impl Past {
 }
 
 /// Scans at most seven revisions, so that even short histories need several reads.
-pub(super) fn scan(changes: &[Change], from: i64, to: i64, visit: crate::Visit<'_>) -> Result<i64, crate::Error> {
+pub(super) fn scan(changes: &[Change], from: i64, to: i64, visit: crate::EventVisitor<'_>) -> Result<i64, crate::Error> {
     let found: Vec<_> = changes.iter().filter(|c| (from..=to).contains(&c.revision)).take(7).collect();
     found.iter().flat_map(|c| c.events.iter().cloned()).try_for_each(visit)?;
     Ok(found.get(6).map_or(to, |last| last.revision))
 }
 
-impl History for Past {
+impl History for FakeHistory {
     fn revision(&self) -> i64 {
         self.changes.len() as i64 + 1
     }
     fn compact_revision(&self) -> i64 {
         self.compacted
     }
-    fn scan(&self, from: i64, to: i64, _: usize, _: usize, visit: crate::Visit<'_>) -> Result<i64, crate::Error> {
+    fn scan(&self, from: i64, to: i64, _: usize, _: usize, visit: crate::EventVisitor<'_>) -> Result<i64, crate::Error> {
         scan(&self.changes, from, to, visit)
     }
     fn value_at(&self, _key: &[u8], _revision: i64) -> Result<Option<Arc<KeyValue>>, crate::Error> {
@@ -66,7 +66,7 @@ fn hub(revision: i64) -> Hub {
     hub
 }
 
-fn ask(hub: &mut Hub, union: RequestUnion) -> Vec<pb::WatchResponse> {
+fn send_request(hub: &mut Hub, union: RequestUnion) -> Vec<pb::WatchResponse> {
     let mut out = Vec::new();
     let request = pb::WatchRequest { request_union: Some(union) };
     hub.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
@@ -96,28 +96,28 @@ fn create(key: &str, end: &str, start_revision: i64) -> pb::WatchCreateRequest {
 }
 
 #[test]
-fn creation_is_refused_with_etcds_reasons() {
+fn invalid_create_is_rejected_with_go_cancel_reasons() {
     let mut h = hub(5);
     let reason = |h: &mut Hub, r| {
-        let answer = ask(h, RequestUnion::CreateRequest(r)).remove(0);
-        assert!(answer.created && answer.canceled && answer.watch_id == -1);
-        answer.cancel_reason
+        let response = send_request(h, RequestUnion::CreateRequest(r)).remove(0);
+        assert!(response.created && response.canceled && response.watch_id == -1);
+        response.cancel_reason
     };
     assert_eq!(reason(&mut h, create("a", "", -1)), "etcdserver: mvcc: required revision has been compacted");
     assert_eq!(reason(&mut h, create("b", "a", 0)), "mvcc: watcher range is empty");
     let with_id = pb::WatchCreateRequest { watch_id: 9, ..create("a", "", 0) };
-    assert!(!ask(&mut h, RequestUnion::CreateRequest(with_id.clone()))[0].canceled);
+    assert!(!send_request(&mut h, RequestUnion::CreateRequest(with_id.clone()))[0].canceled);
     assert_eq!(reason(&mut h, with_id), "mvcc: duplicate watch ID provided on the WatchStream");
 }
 
 #[test]
-fn a_watcher_of_the_future_gets_nothing_below_its_start() {
+fn future_watcher_receives_nothing_before_start_revision() {
     let mut h = hub(1);
-    let mut past = Past::default();
-    ask(&mut h, RequestUnion::CreateRequest(create("a", "", 4)));
+    let mut history = FakeHistory::default();
+    send_request(&mut h, RequestUnion::CreateRequest(create("a", "", 4)));
     let mut out = Vec::new();
     for _ in 0..4 {
-        let change = past.put("a");
+        let change = history.put("a");
         h.handle(Input::Published { revision: change.revision, term: 3, changes: vec![change] }, &mut out);
     }
     let revisions: Vec<i64> = sent(out).iter().map(|r| r.header.unwrap().revision).collect();
@@ -125,41 +125,41 @@ fn a_watcher_of_the_future_gets_nothing_below_its_start() {
 }
 
 #[test]
-fn a_start_below_the_compaction_is_created_and_then_cancelled() {
+fn watch_from_compacted_revision_is_created_then_canceled() {
     let mut h = hub(1);
-    let mut past = Past::default();
-    (0..9).for_each(|_| drop(past.put("a")));
-    past.compacted = 5;
-    h.handle(Input::Resync { revision: past.revision(), term: 3 }, &mut Vec::new());
+    let mut history = FakeHistory::default();
+    (0..9).for_each(|_| drop(history.put("a")));
+    history.compacted = 5;
+    h.handle(Input::Resync { revision: history.revision(), term: 3 }, &mut Vec::new());
     let mut out = Vec::new();
     for start in [4, 5] {
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", start))) };
         h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
     }
-    let responses = run(&mut h, &past, out);
+    let responses = run(&mut h, &history, out);
     assert!(responses[0].created && responses[1].created);
     assert!(responses[2].canceled && responses[2].compact_revision == 5 && responses[2].cancel_reason.is_empty());
     assert_eq!((responses[2].watch_id, responses[2].header.unwrap().revision), (0, 0));
     assert_eq!(responses[3].events[0].kv.as_ref().unwrap().mod_revision, 5);
-    let again = ask(&mut h, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 }));
+    let again = send_request(&mut h, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 }));
     assert!(again[0].canceled, "the client's cancel request must still get a response");
 }
 
 #[test]
-fn a_lone_watcher_of_the_past_costs_the_previous_values_of_its_own_keys_and_the_hub_one_block() {
-    let mut past = Past::default();
-    ["a", "b", "b", "a", "b"].into_iter().for_each(|key| drop(past.put(key)));
-    let (mut h, mut out) = (hub(past.revision()), Vec::new());
+fn single_watcher_history_read_loads_only_matching_previous_values() {
+    let mut history = FakeHistory::default();
+    ["a", "b", "b", "a", "b"].into_iter().for_each(|key| drop(history.put(key)));
+    let (mut h, mut out) = (hub(history.revision()), Vec::new());
     let from_the_start = pb::WatchCreateRequest { prev_kv: true, ..create("a", "", 1) };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(from_the_start)) };
     h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
     let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("an unsynced watcher must trigger a history read") };
     assert!(h.only_waits_for_history());
-    ask(&mut h, RequestUnion::CreateRequest(create("b", "", 0)));
+    send_request(&mut h, RequestUnion::CreateRequest(create("b", "", 0)));
     assert!(!h.only_waits_for_history(), "the second watcher is synced and waits for changes");
 
-    let read = job.run(&past).unwrap();
-    assert_eq!((past.looked_up.load(Ordering::Relaxed), read.changes.len()), (2, 0));
+    let read = job.run(&history).unwrap();
+    assert_eq!((history.looked_up.load(Ordering::Relaxed), read.changes.len()), (2, 0));
     out.clear();
     h.handle(Input::HistoryRead(read), &mut out);
     let revisions: Vec<_> = sent(out).remove(0).events.into_iter().map(|e| e.kv.unwrap().mod_revision).collect();
@@ -167,46 +167,46 @@ fn a_lone_watcher_of_the_past_costs_the_previous_values_of_its_own_keys_and_the_
 }
 
 #[test]
-fn a_read_of_the_past_gives_way_only_while_it_gains_on_the_present() {
-    let mut past = Past::default();
-    (0..7).for_each(|_| drop(past.put("a")));
-    let (mut h, mut out) = (hub(past.revision()), Vec::new());
+fn history_read_yields_only_while_outpacing_writes() {
+    let mut history = FakeHistory::default();
+    (0..7).for_each(|_| drop(history.put("a")));
+    let (mut h, mut out) = (hub(history.revision()), Vec::new());
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))) };
     h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
     let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("an unsynced watcher must trigger a history read") };
     // `added` is the number of revisions written each time the read yields.
-    for (alike, added, expected) in [(true, 0, 7), (true, 1, 7), (true, 5, 3), (true, 100, 1), (false, 5, 2)] {
-        let gave_way = std::cell::Cell::new(0);
-        let present = || past.revision() + added * gave_way.get();
-        let job = HistoryJob { alike, ..job.clone() };
-        let read = job.run_paced(&past, &|_| gave_way.set(gave_way.get() + 1), &present).unwrap();
-        assert_eq!((gave_way.get(), read.seen.len()), (expected, 7), "{added} revisions written per yield");
+    for (uniform, added, expected) in [(true, 0, 7), (true, 1, 7), (true, 5, 3), (true, 100, 1), (false, 5, 2)] {
+        let yields = std::cell::Cell::new(0);
+        let current_revision = || history.revision() + added * yields.get();
+        let job = HistoryJob { uniform, ..job.clone() };
+        let read = job.run_throttled(&history, &|_| yields.set(yields.get() + 1), &current_revision).unwrap();
+        assert_eq!((yields.get(), read.events.len()), (expected, 7), "{added} revisions written per yield");
     }
 }
 
 #[test]
-fn what_follows_a_read_of_the_past_gives_way_as_long_as_the_read_might_have() {
+fn throttling_after_history_read_is_bounded_until_caught_up() {
     // Each read of the fake history covers seven revisions.
     for (behind, gained) in [(7, None), (8, Some(11))] {
-        let mut past = Past::default();
-        (0..behind).for_each(|_| drop(past.put("a")));
-        let (mut h, mut out) = (hub(past.revision()), Vec::new());
+        let mut history = FakeHistory::default();
+        (0..behind).for_each(|_| drop(history.put("a")));
+        let (mut h, mut out) = (hub(history.revision()), Vec::new());
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))) };
         h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
         let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("an unsynced watcher must trigger a history read") };
-        let expected = gained.map_or(i64::MAX, |gained| past.revision() + gained);
-        assert_eq!(job.run(&past).unwrap().gives_way_until(), expected, "{behind} revisions behind");
+        let expected = gained.map_or(i64::MAX, |gained| history.revision() + gained);
+        assert_eq!(job.run(&history).unwrap().throttle_until(), expected, "{behind} revisions behind");
     }
 }
 
 /// Runs history reads until the hub requests no more, and returns all responses sent.
-fn run(h: &mut Hub, past: &Past, mut out: Vec<Effect>) -> Vec<pb::WatchResponse> {
+fn run(h: &mut Hub, history: &FakeHistory, mut out: Vec<Effect>) -> Vec<pb::WatchResponse> {
     let mut all = Vec::new();
     while !out.is_empty() {
         let mut next = Vec::new();
         for effect in out {
             match effect {
-                Effect::ReadHistory { job } => h.handle(Input::HistoryRead(job.run(past).unwrap()), &mut next),
+                Effect::ReadHistory { job } => h.handle(Input::HistoryRead(job.run(history).unwrap()), &mut next),
                 effect => all.extend(responses(effect)),
             }
         }
@@ -218,19 +218,19 @@ fn run(h: &mut Hub, past: &Past, mut out: Vec<Effect>) -> Vec<pb::WatchResponse>
 #[test]
 fn progress_is_reported_only_when_every_watcher_is_current() {
     let mut h = hub(3);
-    let ask_progress = |h: &mut Hub| ask(h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-    assert!(ask_progress(&mut h).is_empty(), "a stream without watchers must get no progress response");
-    ask(&mut h, RequestUnion::CreateRequest(create("a", "", 0)));
-    let answer = ask_progress(&mut h);
-    assert_eq!((answer[0].watch_id, answer[0].header.unwrap().revision), (-1, 3));
-    ask(&mut h, RequestUnion::CreateRequest(create("a", "", 2)));
-    assert!(ask_progress(&mut h).is_empty(), "a stream with an unsynced watcher must get no progress response");
+    let request_progress = |h: &mut Hub| send_request(h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+    assert!(request_progress(&mut h).is_empty(), "a stream without watchers must get no progress response");
+    send_request(&mut h, RequestUnion::CreateRequest(create("a", "", 0)));
+    let response = request_progress(&mut h);
+    assert_eq!((response[0].watch_id, response[0].header.unwrap().revision), (-1, 3));
+    send_request(&mut h, RequestUnion::CreateRequest(create("a", "", 2)));
+    assert!(request_progress(&mut h).is_empty(), "a stream with an unsynced watcher must get no progress response");
 }
 
 #[test]
-fn idle_watchers_that_ask_for_it_are_told_of_progress() {
+fn idle_watcher_receives_progress_notification() {
     let mut h = hub(3);
-    ask(&mut h, RequestUnion::CreateRequest(pb::WatchCreateRequest { progress_notify: true, ..create("a", "", 0) }));
+    send_request(&mut h, RequestUnion::CreateRequest(pb::WatchCreateRequest { progress_notify: true, ..create("a", "", 0) }));
     let mut out = Vec::new();
     h.handle(Input::Tick { now_ms: 999 }, &mut out);
     assert!(out.is_empty());
@@ -245,7 +245,7 @@ fn fragments_keep_events_whole_and_mark_all_but_the_last() {
     let event = Event::Put { kv: Arc::new(big), prev: Prev::None };
     let change = Change { revision: 2, events: vec![event.clone(), event.clone(), event].into() };
     let mut h = hub(1);
-    ask(&mut h, RequestUnion::CreateRequest(pb::WatchCreateRequest { fragment: true, ..create("a", "", 0) }));
+    send_request(&mut h, RequestUnion::CreateRequest(pb::WatchCreateRequest { fragment: true, ..create("a", "", 0) }));
     let mut out = Vec::new();
     h.handle(Input::Published { revision: 2, term: 3, changes: vec![change] }, &mut out);
     let shape: Vec<(usize, bool)> = sent(out).iter().map(|r| (r.events.len(), r.fragment)).collect();
@@ -253,9 +253,9 @@ fn fragments_keep_events_whole_and_mark_all_but_the_last() {
 }
 
 #[test]
-fn a_hundred_thousand_range_watchers_do_not_slow_a_change_of_another_key() {
+fn event_matching_cost_is_logarithmic_in_range_watchers() {
     let mut h = hub(1);
-    let mut past = Past::default();
+    let mut history = FakeHistory::default();
     for n in 0..100_000 {
         let r = create(&format!("{n:06}"), &format!("{n:06}~"), 0);
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(r)) };
@@ -264,7 +264,7 @@ fn a_hundred_thousand_range_watchers_do_not_slow_a_change_of_another_key() {
     h.handle(Input::Credit { stream: S, n: 100_000 }, &mut Vec::new());
     for (key, hits) in [("", 0), ("zzz", 0), ("050000", 1), ("050000x", 1), ("0500", 0), ("099999~", 0)] {
         let (before, mut out) = (h.counts(), Vec::new());
-        let change = past.put(key);
+        let change = history.put(key);
         h.handle(Input::Published { revision: change.revision, term: 3, changes: vec![change] }, &mut out);
         assert_eq!(out.len(), hits, "{key:?}");
         assert!(h.counts().visits - before.visits <= 40, "{key:?}");
@@ -283,10 +283,10 @@ fn events_of(keys: &[(&str, usize)], revision: i64) -> Change {
 }
 
 #[test]
-fn a_revision_is_one_response_with_the_watchers_own_events_in_their_order() {
+fn each_revision_yields_one_ordered_response_per_watcher() {
     let mut h = hub(1);
     for (key, end) in [("a", "c"), ("c", ""), ("b", "\0"), ("x", "z"), ("a", "c")] {
-        ask(&mut h, RequestUnion::CreateRequest(create(key, end, 0)));
+        send_request(&mut h, RequestUnion::CreateRequest(create(key, end, 0)));
     }
     let mut out = Vec::new();
     let change = events_of(&[("c", 1), ("b", 1), ("a", 1), ("bb", 1), ("d", 1)], 2);
@@ -304,22 +304,22 @@ fn a_revision_is_one_response_with_the_watchers_own_events_in_their_order() {
 fn progress_is_never_reported_below_a_watchers_start() {
     let mut h = hub(3);
     let r = pb::WatchCreateRequest { progress_notify: true, ..create("a", "", 4) };
-    ask(&mut h, RequestUnion::CreateRequest(r));
+    send_request(&mut h, RequestUnion::CreateRequest(r));
     let mut out = Vec::new();
     h.handle(Input::Tick { now_ms: 1000 }, &mut out);
     assert!(out.is_empty(), "progress was reported below the start revision");
-    assert!(ask(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty());
+    assert!(send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty());
     h.handle(Input::Published { revision: 4, term: 3, changes: vec![events_of(&[("b", 1)], 4)] }, &mut out);
     h.handle(Input::Tick { now_ms: 2000 }, &mut out);
     assert_eq!(sent(out)[0].header.unwrap().revision, 4);
-    assert_eq!(ask(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).len(), 1);
+    assert_eq!(send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).len(), 1);
 }
 
 #[test]
-fn a_fragment_of_many_small_events_stays_below_the_limit() {
+fn fragments_of_small_events_stay_below_limit() {
     use prost::Message as _;
     let mut h = hub(1);
-    ask(&mut h, RequestUnion::CreateRequest(pb::WatchCreateRequest { fragment: true, ..create("a", "", 0) }));
+    send_request(&mut h, RequestUnion::CreateRequest(pb::WatchCreateRequest { fragment: true, ..create("a", "", 0) }));
     let mut out = Vec::new();
     let change = events_of(&[("a", 1); 200_000], 2);
     h.handle(Input::Published { revision: 2, term: 3, changes: vec![change] }, &mut out);
@@ -329,19 +329,19 @@ fn a_fragment_of_many_small_events_stays_below_the_limit() {
 }
 
 #[test]
-fn watchers_that_take_fragments_keep_to_the_outbox_too() {
+fn fragmenting_watchers_respect_outbox_limit() {
     let mut h = hub(1);
     let watchers = 2 * OUTBOX_MAX;
     for _ in 0..watchers {
-        ask(&mut h, RequestUnion::CreateRequest(pb::WatchCreateRequest { fragment: true, ..create("a", "", 0) }));
+        send_request(&mut h, RequestUnion::CreateRequest(pb::WatchCreateRequest { fragment: true, ..create("a", "", 0) }));
     }
     h.handle(Input::Credit { stream: S, n: watchers }, &mut Vec::new());
-    let mut past = Past::default();
+    let mut history = FakeHistory::default();
     let (mut out, mut seen, mut rounds) = (Vec::new(), 0, 0);
-    h.handle(Input::Published { revision: 2, term: 3, changes: vec![past.put("a")] }, &mut out);
+    h.handle(Input::Published { revision: 2, term: 3, changes: vec![history.put("a")] }, &mut out);
     assert_eq!(h.counts().slow, watchers - OUTBOX_MAX);
     while seen < watchers {
-        let responses = run(&mut h, &past, std::mem::take(&mut out));
+        let responses = run(&mut h, &history, std::mem::take(&mut out));
         assert!((1..=OUTBOX_MAX).contains(&responses.len()), "{} responses", responses.len());
         seen += responses.len();
         rounds += 1;
@@ -351,58 +351,58 @@ fn watchers_that_take_fragments_keep_to_the_outbox_too() {
 }
 
 #[test]
-fn a_burst_takes_one_place_until_its_last_response_is_taken() {
-    let (mut h, mut past, watchers) = (hub(1), Past::default(), 3 * OUTBOX_MAX);
+fn burst_holds_one_slot_until_fully_read() {
+    let (mut h, mut history, watchers) = (hub(1), FakeHistory::default(), 3 * OUTBOX_MAX);
     for _ in 0..watchers {
-        ask(&mut h, RequestUnion::CreateRequest(create("a", "", 0)));
+        send_request(&mut h, RequestUnion::CreateRequest(create("a", "", 0)));
     }
-    let mut told_after = |taken: usize| {
-        let (change, mut out) = (past.put("a"), Vec::new());
+    let mut sent_after_credit = |taken: usize| {
+        let (change, mut out) = (history.put("a"), Vec::new());
         h.handle(Input::Credit { stream: S, n: taken }, &mut out);
         h.handle(Input::Published { revision: change.revision, term: 3, changes: vec![change] }, &mut out);
         sent(out).len()
     };
-    assert_eq!(told_after(watchers), watchers, "one burst must serve more watchers than the outbox has slots");
-    (2..OUTBOX_MAX).for_each(|_| assert_eq!(told_after(0), watchers));
-    assert_eq!(told_after(watchers), watchers, "reading the whole first burst must free its slot");
-    assert_eq!(told_after(watchers - 1), 1, "a partially read burst must keep its slot, so one watcher fills the outbox");
+    assert_eq!(sent_after_credit(watchers), watchers, "one burst must serve more watchers than the outbox has slots");
+    (2..OUTBOX_MAX).for_each(|_| assert_eq!(sent_after_credit(0), watchers));
+    assert_eq!(sent_after_credit(watchers), watchers, "reading the whole first burst must free its slot");
+    assert_eq!(sent_after_credit(watchers - 1), 1, "a partially read burst must keep its slot, so one watcher fills the outbox");
 }
 
 /// The transport closes a stream whose outbox overflows, so only responses to requests may exceed the limit.
 #[test]
-fn what_nobody_waits_for_waits_for_room() {
+fn unsolicited_responses_wait_for_outbox_capacity() {
     let mut h = hub(9);
-    let mut past = Past::default();
-    (0..8).for_each(|_| drop(past.put("a")));
+    let mut history = FakeHistory::default();
+    (0..8).for_each(|_| drop(history.put("a")));
     for n in 0..1000 {
         let start = if n < 500 { 0 } else { 2 };
-        ask(
+        send_request(
             &mut h,
             RequestUnion::CreateRequest(pb::WatchCreateRequest { progress_notify: true, ..create("a", "", start) }),
         );
     }
-    past.compacted = 5;
-    let (mut told, mut cancelled, mut out) = (0, 0, Vec::new());
-    assert!(ask(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty(), "a full outbox must suppress progress responses");
+    history.compacted = 5;
+    let (mut notified, mut canceled, mut out) = (0, 0, Vec::new());
+    assert!(send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty(), "a full outbox must suppress progress responses");
     let mut waiting = 1000;
     for now_ms in 1000..1020 {
         h.handle(Input::Tick { now_ms }, &mut out);
-        let responses = run(&mut h, &past, std::mem::take(&mut out));
+        let responses = run(&mut h, &history, std::mem::take(&mut out));
         waiting += responses.len();
         assert!(now_ms == 1000 && responses.is_empty() || waiting <= OUTBOX_MAX, "{waiting} responses are queued, more than the outbox allows");
-        told += responses.iter().filter(|r| !r.canceled).count();
-        cancelled += responses.iter().filter(|r| r.canceled).count();
+        notified += responses.iter().filter(|r| !r.canceled).count();
+        canceled += responses.iter().filter(|r| r.canceled).count();
         h.handle(Input::Credit { stream: S, n: waiting }, &mut out);
         waiting = 0;
     }
-    assert_eq!((told, cancelled), (500, 500), "every watcher must eventually be notified or canceled");
+    assert_eq!((notified, canceled), (500, 500), "every watcher must eventually be notified or canceled");
 }
 
 #[test]
-fn a_watcher_near_the_present_does_not_wait_for_those_who_come_from_far() {
+fn nearly_synced_watcher_is_not_starved_by_older_watchers() {
     let mut h = hub(3001);
-    let mut past = Past::default();
-    (0..3000).for_each(|_| drop(past.put("a")));
+    let mut history = FakeHistory::default();
+    (0..3000).for_each(|_| drop(history.put("a")));
     let mut out = Vec::new();
     let mut got = Vec::new();
     for (n, start) in [2, 2990].into_iter().chain([2; 40]).enumerate() {
@@ -413,7 +413,7 @@ fn a_watcher_near_the_present_does_not_wait_for_those_who_come_from_far() {
         for effect in std::mem::take(&mut out) {
             match effect {
                 Effect::ReadHistory { job } if n > 1 => {
-                    h.handle(Input::HistoryRead(job.run(&past).unwrap()), &mut next)
+                    h.handle(Input::HistoryRead(job.run(&history).unwrap()), &mut next)
                 }
                 Effect::ReadHistory { job } => next.push(Effect::ReadHistory { job }),
                 effect => {
@@ -429,7 +429,7 @@ fn a_watcher_near_the_present_does_not_wait_for_those_who_come_from_far() {
 
 /// Every watcher receives exactly the events at or above its start revision, in order, despite stalls, gaps and delays.
 #[test]
-fn nothing_is_lost_doubled_or_reordered() {
+fn events_are_not_lost_duplicated_or_reordered() {
     for seed in 1..200_u64 {
         let mut random = seed;
         let mut draw = |n: u64| {
@@ -439,7 +439,7 @@ fn nothing_is_lost_doubled_or_reordered() {
             random % n
         };
         let mut h = hub(1);
-        let mut past = Past::default();
+        let mut history = FakeHistory::default();
         let mut starts: Vec<(i64, String, String)> = Vec::new();
         let mut got: Vec<Vec<i64>> = Vec::new();
         let (mut jobs, mut taken) = (Vec::new(), 0);
@@ -447,7 +447,7 @@ fn nothing_is_lost_doubled_or_reordered() {
             let mut out = Vec::new();
             match draw(10) {
                 0 if starts.len() < 12 && step < 400 => {
-                    let start = draw(past.revision() as u64 + 4) as i64;
+                    let start = draw(history.revision() as u64 + 4) as i64;
                     let (key, end) = [("a", ""), ("a", "c"), ("b", "\0")][draw(3) as usize];
                     let r = RequestUnion::CreateRequest(create(key, end, start));
                     let request = pb::WatchRequest { request_union: Some(r) };
@@ -458,16 +458,16 @@ fn nothing_is_lost_doubled_or_reordered() {
                 }
                 1..=5 => {
                     let changes: Vec<Change> =
-                        (0..1 + draw(4)).map(|_| past.put(["a", "b", "c"][draw(3) as usize])).collect();
+                        (0..1 + draw(4)).map(|_| history.put(["a", "b", "c"][draw(3) as usize])).collect();
                     if draw(12) == 0 {
-                        h.handle(Input::Resync { revision: past.revision(), term: 3 }, &mut out);
+                        h.handle(Input::Resync { revision: history.revision(), term: 3 }, &mut out);
                     } else {
-                        h.handle(Input::Published { revision: past.revision(), term: 3, changes }, &mut out);
+                        h.handle(Input::Published { revision: history.revision(), term: 3, changes }, &mut out);
                     }
                 }
                 6 | 7 if !jobs.is_empty() => {
                     let job: HistoryJob = jobs.remove(0);
-                    h.handle(Input::HistoryRead(job.run(&past).unwrap()), &mut out);
+                    h.handle(Input::HistoryRead(job.run(&history).unwrap()), &mut out);
                 }
                 8 => {
                     let n = taken;
@@ -476,16 +476,16 @@ fn nothing_is_lost_doubled_or_reordered() {
                 }
                 _ => h.handle(Input::Tick { now_ms: step }, &mut out),
             }
-            absorb(out, &mut got, &mut jobs, &mut taken);
+            collect_effects(out, &mut got, &mut jobs, &mut taken);
         }
         for _ in 0..2000 {
             let mut out = Vec::new();
             h.handle(Input::Credit { stream: S, n: taken }, &mut out);
             taken = 0;
             if let Some(job) = jobs.pop() {
-                h.handle(Input::HistoryRead(job.run(&past).unwrap()), &mut out);
+                h.handle(Input::HistoryRead(job.run(&history).unwrap()), &mut out);
             }
-            absorb(out, &mut got, &mut jobs, &mut taken);
+            collect_effects(out, &mut got, &mut jobs, &mut taken);
         }
         for ((start, key, end), got) in starts.iter().zip(&got) {
             let inside = |k: &[u8]| match end.as_str() {
@@ -493,7 +493,7 @@ fn nothing_is_lost_doubled_or_reordered() {
                 "\0" => k >= key.as_bytes(),
                 end => k >= key.as_bytes() && k < end.as_bytes(),
             };
-            let expected: Vec<i64> = past
+            let expected: Vec<i64> = history
                 .changes
                 .iter()
                 .filter(|c| c.revision >= *start && inside(&c.events[0].kv().key))
@@ -504,7 +504,7 @@ fn nothing_is_lost_doubled_or_reordered() {
     }
 }
 
-fn absorb(out: Vec<Effect>, got: &mut [Vec<i64>], jobs: &mut Vec<HistoryJob>, taken: &mut usize) {
+fn collect_effects(out: Vec<Effect>, got: &mut [Vec<i64>], jobs: &mut Vec<HistoryJob>, taken: &mut usize) {
     for effect in out {
         if let Effect::ReadHistory { job } = effect {
             jobs.push(job);
@@ -520,42 +520,42 @@ fn absorb(out: Vec<Effect>, got: &mut [Vec<i64>], jobs: &mut Vec<HistoryJob>, ta
 
 /// After a compaction cancels a watcher, Go etcd ignores progress requests on its stream until the client also cancels it, which clients do not do. oxetcd responds (docs/COMPAT.md).
 #[test]
-fn progress_is_reported_though_a_watcher_was_cancelled_by_a_compaction() {
+fn progress_is_reported_after_compaction_cancels_a_watcher() {
     let mut h = hub(1);
-    let mut past = Past::default();
-    (0..9).for_each(|_| drop(past.put("a")));
-    past.compacted = 5;
-    h.handle(Input::Resync { revision: past.revision(), term: 3 }, &mut Vec::new());
+    let mut history = FakeHistory::default();
+    (0..9).for_each(|_| drop(history.put("a")));
+    history.compacted = 5;
+    h.handle(Input::Resync { revision: history.revision(), term: 3 }, &mut Vec::new());
     let mut out = Vec::new();
     for start in [3, 0] {
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", start))) };
         h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
     }
-    assert!(run(&mut h, &past, out).iter().any(|r| r.canceled && r.watch_id == 0));
-    let answer = ask(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-    assert_eq!((answer[0].watch_id, answer[0].header.unwrap().revision), (-1, 10));
+    assert!(run(&mut h, &history, out).iter().any(|r| r.canceled && r.watch_id == 0));
+    let response = send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+    assert_eq!((response[0].watch_id, response[0].header.unwrap().revision), (-1, 10));
 }
 
 /// When a member fails, thousands of watchers reconnect at once and request the same events. They must share one encoded list.
 #[test]
-fn watchers_that_catch_up_together_share_what_they_are_given() {
+fn watchers_catching_up_together_share_event_list() {
     const STREAMS: u64 = 100;
-    let mut past = Past::default();
-    (0..6).for_each(|_| drop(past.put("a")));
-    let (mut h, mut out) = (hub(past.revision()), Vec::new());
+    let mut history = FakeHistory::default();
+    (0..6).for_each(|_| drop(history.put("a")));
+    let (mut h, mut out) = (hub(history.revision()), Vec::new());
     for stream in (0..STREAMS).map(StreamId) {
         h.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut out);
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "b", 2))) };
         h.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut out);
     }
-    let (mut lists, mut told): (Vec<Arc<Events>>, _) = (Vec::new(), 0);
+    let (mut lists, mut notified): (Vec<Arc<Events>>, _) = (Vec::new(), 0);
     while !out.is_empty() {
         for effect in std::mem::take(&mut out) {
             match effect {
-                Effect::ReadHistory { job } => h.handle(Input::HistoryRead(job.run(&past).unwrap()), &mut out),
+                Effect::ReadHistory { job } => h.handle(Input::HistoryRead(job.run(&history).unwrap()), &mut out),
                 Effect::SendBurst { burst, .. } => {
                     assert!(burst.responses().all(|response| response.events.len() == 6));
-                    told += burst.count();
+                    notified += burst.count();
                     lists.push(burst.events);
                 }
                 Effect::Send { response, .. } => assert!(response.created, "events were sent outside a shared burst"),
@@ -565,5 +565,5 @@ fn watchers_that_catch_up_together_share_what_they_are_given() {
     }
     lists.dedup_by(|a, b| Arc::ptr_eq(a, b));
     // There are two lists, because the first watcher's read started before the others were created.
-    assert_eq!((lists.len(), told as u64), (2, STREAMS));
+    assert_eq!((lists.len(), notified as u64), (2, STREAMS));
 }

@@ -24,13 +24,13 @@ impl Rng {
 
 /// The complete event history, including previous values.
 #[derive(Default)]
-struct Past {
+struct ModelHistory {
     changes: Vec<Change>,
     live: BTreeMap<&'static str, Arc<KeyValue>>,
     compacted: i64,
 }
 
-impl Past {
+impl ModelHistory {
     /// Applies a random txn and returns the change to publish, which may omit the previous values.
     fn write(&mut self, random: &mut Rng) -> Change {
         let revision = self.changes.len() as i64 + 2;
@@ -64,14 +64,14 @@ fn without_prev(change: &Change, unknown: bool) -> Change {
     Change { revision: change.revision, events: change.events.iter().map(strip).collect() }
 }
 
-impl History for Past {
+impl History for ModelHistory {
     fn revision(&self) -> i64 {
         self.changes.len() as i64 + 1
     }
     fn compact_revision(&self) -> i64 {
         self.compacted
     }
-    fn scan(&self, from: i64, to: i64, _: usize, _: usize, visit: crate::Visit<'_>) -> Result<i64, crate::Error> {
+    fn scan(&self, from: i64, to: i64, _: usize, _: usize, visit: crate::EventVisitor<'_>) -> Result<i64, crate::Error> {
         let stored: Vec<_> = self.changes.iter().map(|c| without_prev(c, true)).collect();
         super::tests::scan(&stored, from, to, visit)
     }
@@ -89,38 +89,38 @@ struct Client {
     request: pb::WatchCreateRequest,
     from: i64,
     created: bool,
-    cancelled: bool,
+    canceled: bool,
     got: Vec<mvccpb::Event>,
     /// Revision of the last progress notification. No further events may arrive at or below it.
     bookmark: i64,
 }
 
 impl Client {
-    fn expects<'a>(&'a self, past: &'a Past) -> impl Iterator<Item = &'a Event> {
+    fn expected_events<'a>(&'a self, history: &'a ModelHistory) -> impl Iterator<Item = &'a Event> {
         let (key, end) = (&self.request.key, &self.request.range_end);
         let inside = move |k: &[u8]| match end.as_ref() {
             [] => k == key.as_ref(),
             [0] => k >= key.as_ref(),
             end => k >= key.as_ref() && k < end,
         };
-        let changes = past.changes.iter().filter(|c| c.revision >= self.from);
+        let changes = history.changes.iter().filter(|c| c.revision >= self.from);
         changes.flat_map(|c| c.events.iter()).filter(move |e| {
             let filter = i32::from(matches!(e, Event::Delete { .. }));
             inside(&e.kv().key) && !self.request.filters.contains(&filter)
         })
     }
 
-    fn take(&mut self, response: &pb::WatchResponse, past: &Past) {
-        assert!(!self.cancelled, "received a response after the watcher was canceled");
+    fn receive(&mut self, response: &pb::WatchResponse, history: &ModelHistory) {
+        assert!(!self.canceled, "received a response after the watcher was canceled");
         assert_eq!(self.created, !response.created, "the created response must come first and only once");
         self.created = true;
-        self.cancelled = response.canceled;
+        self.canceled = response.canceled;
         let Some(first) = response.events.first().map(revision_of) else { return };
         assert!(
             first > self.bookmark && first > self.got.last().map_or(0, revision_of),
             "a revision was split or repeated"
         );
-        let expected: Vec<&Event> = self.expects(past).skip(self.got.len()).take(response.events.len()).collect();
+        let expected: Vec<&Event> = self.expected_events(history).skip(self.got.len()).take(response.events.len()).collect();
         assert_eq!(expected.len(), response.events.len());
         for (event, expected) in response.events.iter().zip(expected) {
             assert_eq!(event.kv.as_ref(), Some(expected.kv().as_ref()));
@@ -128,15 +128,15 @@ impl Client {
                 Prev::Some(kv) if self.request.prev_kv => Some(kv.as_ref()),
                 _ => None,
             };
-            let lost = event.prev_kv.is_none() && revision_of(event) - 1 < past.compacted;
+            let lost = event.prev_kv.is_none() && revision_of(event) - 1 < history.compacted;
             assert!(event.prev_kv.as_ref() == prev || lost, "expected the previous value of {event:?} to be {prev:?}");
         }
         self.got.extend(response.events.iter().cloned());
     }
 
     /// Asserts that the client has received exactly the expected events up to `revision`.
-    fn is_at(&self, revision: i64, past: &Past) {
-        let due = self.expects(past).filter(|e| e.kv().mod_revision <= revision).count();
+    fn assert_synced_at(&self, revision: i64, history: &ModelHistory) {
+        let due = self.expected_events(history).filter(|e| e.kv().mod_revision <= revision).count();
         assert_eq!(self.got.len(), due, "progress at revision {revision} does not match the events received");
     }
 }
@@ -148,7 +148,7 @@ fn revision_of(event: &mvccpb::Event) -> i64 {
 struct World {
     random: Rng,
     hub: Hub,
-    past: Past,
+    past: ModelHistory,
     /// Watchers by stream and id.
     clients: BTreeMap<(u64, i64), Client>,
     streams: Vec<u64>,
@@ -159,7 +159,7 @@ struct World {
     published: i64,
     now_ms: u64,
     events: usize,
-    fullest: usize,
+    max_slots_used: usize,
 }
 
 impl World {
@@ -176,7 +176,7 @@ impl World {
         World {
             random: Rng(seed),
             hub: Hub::new(config),
-            past: Past { compacted: -1, ..Past::default() },
+            past: ModelHistory { compacted: -1, ..ModelHistory::default() },
             clients: BTreeMap::new(),
             streams: Vec::new(),
             opened: 0,
@@ -185,19 +185,19 @@ impl World {
             published: 1,
             now_ms: 0,
             events: 0,
-            fullest: 0,
+            max_slots_used: 0,
         }
     }
 
-    fn give(&mut self, input: Input) {
+    fn handle(&mut self, input: Input) {
         let mut out = Vec::new();
         self.hub.handle(input, &mut out);
         for effect in out {
             match effect {
-                Effect::Send { stream, response } => self.absorb(stream.0, &response, true),
+                Effect::Send { stream, response } => self.check_response(stream.0, &response, true),
                 Effect::SendBurst { stream, burst } => {
                     for (n, response) in (1..).zip(burst.responses()) {
-                        self.absorb(stream.0, &response, n == burst.count());
+                        self.check_response(stream.0, &response, n == burst.count());
                     }
                 }
                 Effect::ReadHistory { job } => self.jobs.push(job),
@@ -207,13 +207,13 @@ impl World {
         assert!(self.jobs.len() <= 1, "at most one history read may be in progress");
     }
 
-    fn absorb(&mut self, stream: u64, response: &pb::WatchResponse, ends_a_place: bool) {
+    fn check_response(&mut self, stream: u64, response: &pb::WatchResponse, ends_slot: bool) {
         let waiting = self.outbox.entry(stream).or_default();
-        waiting.push(ends_a_place);
-        let places = waiting.iter().filter(|ends| **ends).count();
-        let answer = response.created || response.canceled && response.compact_revision == 0;
-        assert!(answer || places <= OUTBOX_MAX, "the outbox limit was exceeded");
-        self.fullest = self.fullest.max(places);
+        waiting.push(ends_slot);
+        let slots = waiting.iter().filter(|ends| **ends).count();
+        let is_solicited = response.created || response.canceled && response.compact_revision == 0;
+        assert!(is_solicited || slots <= OUTBOX_MAX, "the outbox limit was exceeded");
+        self.max_slots_used = self.max_slots_used.max(slots);
         self.events += response.events.len();
         let revision = response.header.map_or(0, |h| h.revision);
         if response.watch_id == -1 && response.canceled {
@@ -221,28 +221,28 @@ impl World {
         }
         let progress = response.events.is_empty() && !response.created && !response.canceled;
         let all = progress && response.watch_id == -1;
-        let mine = self.clients.range_mut((stream, i64::MIN)..=(stream, i64::MAX));
-        for ((_, id), client) in mine.filter(|((_, id), _)| all || *id == response.watch_id) {
+        let stream_clients = self.clients.range_mut((stream, i64::MIN)..=(stream, i64::MAX));
+        for ((_, id), client) in stream_clients.filter(|((_, id), _)| all || *id == response.watch_id) {
             if progress {
-                if !client.cancelled {
+                if !client.canceled {
                     assert!(client.created && revision >= client.request.start_revision, "watcher {id} received progress before its creation or start revision");
-                    client.is_at(revision, &self.past);
+                    client.assert_synced_at(revision, &self.past);
                     client.bookmark = revision;
                 }
                 continue;
             }
             if response.canceled && response.compact_revision > 0 {
-                let missed = client.expects(&self.past).nth(client.got.len()).map(|e| e.kv().mod_revision);
+                let missed = client.expected_events(&self.past).nth(client.got.len()).map(|e| e.kv().mod_revision);
                 let compacted = self.past.compacted;
                 assert!(client.from < compacted && response.compact_revision <= compacted, "the watcher was canceled as compacted, but revision {missed:?} was still available");
             }
-            client.take(response, &self.past);
+            client.receive(response, &self.past);
         }
     }
 
-    fn ask(&mut self, stream: u64, union: RequestUnion) {
+    fn send_request(&mut self, stream: u64, union: RequestUnion) {
         let request = pb::WatchRequest { request_union: Some(union) };
-        self.give(Input::Request { stream: StreamId(stream), request, permitted: Ok(()) });
+        self.handle(Input::Request { stream: StreamId(stream), request, permitted: Ok(()) });
     }
 
     fn create(&mut self, stream: u64) {
@@ -255,7 +255,7 @@ impl World {
             [("a", ""), ("b", ""), ("a", "b"), ("ab", "d"), ("b", "\0"), ("a", "\0")][self.random.draw(6)];
         // Use a client-assigned ID, so that the model knows the watcher before the response arrives.
         let watch_id = 1 + self.random.draw(40) as i64;
-        if self.clients.get(&(stream, watch_id)).is_some_and(|c| !c.cancelled) {
+        if self.clients.get(&(stream, watch_id)).is_some_and(|c| !c.canceled) {
             return;
         }
         let request = pb::WatchCreateRequest {
@@ -270,19 +270,19 @@ impl World {
         };
         self.clients.remove(&(stream, watch_id));
         // The ID of a watcher canceled by a compaction stays reserved until the client cancels it too.
-        self.ask(stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+        self.send_request(stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
         let from = if start_revision == 0 { self.published + 1 } else { start_revision };
         let client =
-            Client { request: request.clone(), from, created: false, cancelled: false, got: Vec::new(), bookmark: 0 };
+            Client { request: request.clone(), from, created: false, canceled: false, got: Vec::new(), bookmark: 0 };
         self.clients.insert((stream, watch_id), client);
-        self.ask(stream, RequestUnion::CreateRequest(request));
+        self.send_request(stream, RequestUnion::CreateRequest(request));
     }
 
     fn cancel(&mut self, stream: u64) {
         let watch_id = 1 + self.random.draw(40) as i64;
-        if self.clients.get(&(stream, watch_id)).is_some_and(|c| !c.cancelled) {
-            self.ask(stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
-            assert!(self.clients[&(stream, watch_id)].cancelled, "canceling a known watcher must get an immediate response");
+        if self.clients.get(&(stream, watch_id)).is_some_and(|c| !c.canceled) {
+            self.send_request(stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+            assert!(self.clients[&(stream, watch_id)].canceled, "canceling a known watcher must get an immediate response");
         }
     }
 
@@ -292,9 +292,9 @@ impl World {
         self.published = self.past.revision();
         let (revision, term) = (self.published, 3);
         if self.random.draw(12) == 0 {
-            self.give(Input::Resync { revision, term });
+            self.handle(Input::Resync { revision, term });
         } else {
-            self.give(Input::Published { revision, term, changes });
+            self.handle(Input::Published { revision, term, changes });
         }
     }
 
@@ -302,7 +302,7 @@ impl World {
         let waiting = self.outbox.entry(stream).or_default();
         let n = self.random.draw(waiting.len() + 1);
         waiting.drain(..n);
-        self.give(Input::Credit { stream: StreamId(stream), n });
+        self.handle(Input::Credit { stream: StreamId(stream), n });
     }
 
     fn read(&mut self) {
@@ -312,7 +312,7 @@ impl World {
             if self.random.draw(3) == 0 {
                 self.publish();
             }
-            self.give(Input::HistoryRead(result));
+            self.handle(Input::HistoryRead(result));
         }
     }
 
@@ -324,11 +324,11 @@ impl World {
                 self.opened += 1;
                 self.streams.push(self.opened);
                 let (stream, now_ms) = (StreamId(self.opened), self.now_ms);
-                self.give(Input::Open { stream, now_ms, jitter_ms: 0 });
+                self.handle(Input::Open { stream, now_ms, jitter_ms: 0 });
             }
             (2, Some(stream)) if open > 1 => {
                 self.streams.retain(|s| *s != stream);
-                self.give(Input::Close { stream: StreamId(stream) });
+                self.handle(Input::Close { stream: StreamId(stream) });
                 self.clients.retain(|(s, _), _| *s != stream);
                 self.outbox.remove(&stream);
             }
@@ -340,44 +340,44 @@ impl World {
             (31, _) if self.published > 20 => {
                 self.past.compacted = self.past.compacted.max(self.published - self.random.draw(20) as i64);
             }
-            (32..35, Some(stream)) => self.ask(stream, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
+            (32..35, Some(stream)) => self.send_request(stream, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
             _ => {
                 self.now_ms += 1;
-                self.give(Input::Tick { now_ms: self.now_ms });
+                self.handle(Input::Tick { now_ms: self.now_ms });
             }
         }
     }
 
     /// Drains all outboxes and history reads, then checks that every remaining watcher received all of its events.
-    fn settle(&mut self) {
+    fn drain_and_check(&mut self) {
         for _ in 0..20_000 {
             for stream in self.streams.clone() {
                 let n = self.outbox.remove(&stream).unwrap_or_default().len();
-                self.give(Input::Credit { stream: StreamId(stream), n });
+                self.handle(Input::Credit { stream: StreamId(stream), n });
             }
             let Some(job) = self.jobs.pop() else { break };
             let result = job.run(&self.past).unwrap();
-            self.give(Input::HistoryRead(result));
+            self.handle(Input::HistoryRead(result));
         }
         assert!(self.jobs.is_empty() && self.hub.counts().slow == 0, "a watcher never caught up");
-        for client in self.clients.values().filter(|c| !c.cancelled) {
-            client.is_at(self.published, &self.past);
+        for client in self.clients.values().filter(|c| !c.canceled) {
+            client.assert_synced_at(self.published, &self.past);
         }
-        let watching = self.clients.values().filter(|c| !c.cancelled).count();
+        let watching = self.clients.values().filter(|c| !c.canceled).count();
         assert_eq!((self.hub.counts().watchers, self.hub.counts().streams), (watching, self.streams.len()));
         assert_eq!(self.hub.counts().events, self.events as u64);
     }
 }
 
 #[test]
-fn every_watcher_sees_what_it_must_and_nothing_else() {
+fn watchers_receive_exactly_the_expected_events() {
     let (mut events, mut stalled) = (0, 0);
     for seed in 1..=250 {
         let mut world = World::new(seed);
         (0..800).for_each(|_| world.step());
-        world.settle();
+        world.drain_and_check();
         events += world.events;
-        stalled += usize::from(world.fullest >= OUTBOX_MAX);
+        stalled += usize::from(world.max_slots_used >= OUTBOX_MAX);
     }
     assert!(events > 100_000 && stalled > 30, "the simulation had too little activity: {events} events, {stalled} stalls");
 }

@@ -10,7 +10,7 @@ use pb::request_op::Request;
 use prost::Message as _;
 use std::path::Path;
 use std::sync::Arc;
-use store::{Applied, Change, Options, Phase, Reply, Store, SweepLimit};
+use store::{Applied, Change, Options, CompactionPhase, Reply, Store, SweepLimit};
 
 pub struct World {
     pub disk: SimDisk,
@@ -29,18 +29,18 @@ impl World {
     /// Flushes, closes and reopens the store with `options`.
     pub fn restart(self, options: Options) -> World {
         let World { disk, mut store, index, .. } = self;
-        checkpoint(&mut store);
+        flush(&mut store);
         drop(store);
         let store = open(&disk.shared(), &options);
         World { disk, options, store, index }
     }
 
-    pub fn ask(&mut self, fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Result<Reply, api::Error> {
-        self.ask_as("", 0, fill)
+    pub fn apply(&mut self, fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Result<Reply, api::Error> {
+        self.apply_as("", 0, fill)
     }
 
     /// Applies the request built by `fill` as `username`, authenticated at `auth_revision`.
-    pub fn ask_as(
+    pub fn apply_as(
         &mut self,
         username: &str,
         auth_revision: u64,
@@ -57,35 +57,35 @@ impl World {
 
     pub fn put(&mut self, key: &str, value: impl Into<Bytes>) -> Result<Reply, api::Error> {
         let put = pb::PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() };
-        self.ask(|r| r.put = Some(put))
+        self.apply(|r| r.put = Some(put))
     }
 
     pub fn delete(&mut self, key: &str) -> Result<Reply, api::Error> {
         let delete = pb::DeleteRangeRequest { key: key.to_owned().into(), ..Default::default() };
-        self.ask(|r| r.delete_range = Some(delete))
+        self.apply(|r| r.delete_range = Some(delete))
     }
 
     pub fn txn(&mut self, ops: Vec<Request>) -> Result<Reply, api::Error> {
         let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
-        self.ask(|r| r.txn = Some(pb::TxnRequest { success, ..Default::default() }))
+        self.apply(|r| r.txn = Some(pb::TxnRequest { success, ..Default::default() }))
     }
 
     /// Schedules a compaction; nothing is deleted yet.
-    pub fn schedule(&mut self, revision: i64) -> Result<Reply, api::Error> {
-        self.ask(|r| r.compaction = Some(pb::CompactionRequest { revision, physical: false }))
+    pub fn schedule_compaction(&mut self, revision: i64) -> Result<Reply, api::Error> {
+        self.apply(|r| r.compaction = Some(pb::CompactionRequest { revision, physical: false }))
     }
 
     /// Schedules a compaction and runs it to completion.
     pub fn compact(&mut self, revision: i64) {
-        self.schedule(revision).unwrap();
+        self.schedule_compaction(revision).unwrap();
         while !self.compaction_step(1000) {}
     }
 
     /// Compacts up to `batch` index keys or sweeps up to `batch` records. Returns whether all compactions are finished.
     pub fn compaction_step(&mut self, batch: usize) -> bool {
         match self.store.compaction_phase() {
-            Some(Phase::Index) => self.store.compact_index(batch),
-            Some(Phase::Records) => drop(self.sweep(SweepLimit { records: batch, bytes: usize::MAX })),
+            Some(CompactionPhase::Index) => self.store.compact_index(batch),
+            Some(CompactionPhase::Records) => drop(self.sweep(SweepLimit { records: batch, bytes: usize::MAX })),
             None => {}
         }
         self.store.compaction_phase().is_none()
@@ -93,15 +93,15 @@ impl World {
 
     /// Runs one flush with a compaction sweep and returns the number of records scanned.
     pub fn sweep(&mut self, limit: SweepLimit) -> usize {
-        let mut checkpoint = self.store.freeze_and_sweep(Some(limit)).unwrap();
-        checkpoint.run(&|_| ()).unwrap();
-        let records = checkpoint.swept().unwrap().records();
-        self.store.checkpointed(checkpoint).unwrap();
+        let mut job = self.store.freeze_and_sweep(Some(limit)).unwrap();
+        job.run(&|_| ()).unwrap();
+        let records = job.swept().unwrap().records();
+        self.store.finish_flush(job).unwrap();
         records
     }
 
-    pub fn checkpoint(&mut self) {
-        checkpoint(&mut self.store);
+    pub fn flush(&mut self) {
+        flush(&mut self.store);
     }
 
     pub fn publish(&mut self) -> (Arc<Applied>, Vec<Change>) {
@@ -141,9 +141,9 @@ fn open(disk: &SharedDisk, options: &Options) -> Store {
     Store::open(disk.clone(), Path::new("/db"), options.clone()).unwrap()
 }
 
-fn checkpoint(store: &mut Store) {
-    if let Some(mut checkpoint) = store.freeze() {
-        checkpoint.run(&|_| ()).unwrap();
-        store.checkpointed(checkpoint).unwrap();
+fn flush(store: &mut Store) {
+    if let Some(mut job) = store.freeze() {
+        job.run(&|_| ()).unwrap();
+        store.finish_flush(job).unwrap();
     }
 }

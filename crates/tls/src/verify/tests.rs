@@ -20,7 +20,7 @@ fn records<'a>(corpus: &'a str, kind: &'a str) -> impl Iterator<Item = Vec<&'a s
 }
 
 /// Verifies a chain and returns the result in the corpus format. Certificates are given in base64.
-fn verdict(roots: &[&str], chain: &[&str], host: &str, allow: &str) -> String {
+fn verify_case(roots: &[&str], chain: &[&str], host: &str, allow: &str) -> String {
     let pem = |root: &&str| format!("-----BEGIN CERTIFICATE-----\n{root}\n-----END CERTIFICATE-----\n");
     let Ok(roots) = Roots::parse(roots.iter().map(pem).collect::<String>().as_bytes()) else {
         return "invalid CA file".into();
@@ -31,30 +31,30 @@ fn verdict(roots: &[&str], chain: &[&str], host: &str, allow: &str) -> String {
         material: Arc::default(),
         roots: Some(Arc::new(roots)),
         host: Some(host.to_owned()).filter(|host| !host.is_empty()),
-        findings: Arc::default(),
+        report: Arc::default(),
     };
     let chain: Vec<CertificateDer<'_>> = chain.iter().map(|der| STANDARD.decode(der).unwrap().into()).collect();
     let outcome = verifier.verify(&chain[0], &chain[1..], NOW);
-    let found = verifier.findings.take();
+    let details = verifier.report.take();
     match outcome {
         Ok(()) => {
-            let hex: String = found.shown.unwrap().names.common_name.bytes().map(|b| format!("{b:02x}")).collect();
+            let hex: String = details.peer_cert.unwrap().names.common_name.bytes().map(|b| format!("{b:02x}")).collect();
             format!("ok {hex}")
         }
         Err(_) => {
-            found.refusal.unwrap().replace('\n', "\\n").replace('\t', "\\t").replace('\r', "\\r").replace('\0', "\\0")
+            details.error.unwrap().replace('\n', "\\n").replace('\t', "\\t").replace('\r', "\\r").replace('\0', "\\0")
         }
     }
 }
 
 /// Messages must equal Go's, except for the description of a syntax error and the serial number of a nameless CA.
-fn comparable(verdict: &str) -> &str {
-    let separator = if verdict.starts_with("tls: failed to parse") { ": x509" } else { "\"serial:" };
-    verdict.split(separator).next().unwrap()
+fn comparable(result: &str) -> &str {
+    let separator = if result.starts_with("tls: failed to parse") { ": x509" } else { "\"serial:" };
+    result.split(separator).next().unwrap()
 }
 
 #[test]
-fn chains_get_the_same_verdicts_as_in_go() {
+fn chain_verification_matches_go() {
     let corpus = corpus();
     let certificates: Vec<_> = records(&corpus, "cert").map(|fields| fields[0]).collect();
     let list =
@@ -62,7 +62,7 @@ fn chains_get_the_same_verdicts_as_in_go() {
     let (mut accepted, mut rejected, mut differences) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
     for fields in records(&corpus, "case") {
         let [name, roots, chain, host, allow, go] = fields[..] else { panic!("malformed record {fields:?}") };
-        let ours = verdict(&list(roots), &list(chain), host, allow);
+        let ours = verify_case(&list(roots), &list(chain), host, allow);
         let agrees = comparable(&ours) == comparable(go);
         if !agrees {
             differences.push(format!("{name} (host {host:?}, allow {allow:?})\n    Go: {go}\n  ours: {ours}"));

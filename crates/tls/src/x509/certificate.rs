@@ -2,7 +2,7 @@
 
 use super::der::{self, INTEGER, NULL, Reader, SET, constructed, primitive};
 use super::extensions::Extensions;
-use super::{Names, Shown};
+use super::{CertNames, CertSummary};
 use crate::keys::{self, Hash, PublicKey, Scheme};
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
@@ -115,17 +115,17 @@ impl Certificate {
         })
     }
 
-    pub fn names(&self) -> Names {
+    pub fn names(&self) -> CertNames {
         let alt_names = self.extensions.alt_names.iter();
-        Names {
+        CertNames {
             common_name: self.subject.common_name.clone(),
             dns: alt_names.clone().flat_map(|names| names.dns.clone()).collect(),
             ips: alt_names.flat_map(|names| &names.ips).map(IpAddr::to_canonical).collect(),
         }
     }
 
-    pub fn shown(&self) -> Shown {
-        Shown {
+    pub fn summary(&self) -> CertSummary {
+        CertSummary {
             names: self.names(),
             issuer: self.issuer.common_name.clone(),
             not_before: system_time(self.not_before),

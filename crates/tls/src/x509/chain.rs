@@ -5,7 +5,7 @@
 
 use super::certificate::SignatureAlgorithm;
 use super::{Certificate, constraints, policy};
-use crate::words::rfc3339;
+use crate::errors::rfc3339;
 use std::collections::BTreeMap;
 use std::fmt;
 

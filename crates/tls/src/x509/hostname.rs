@@ -3,7 +3,7 @@
 //! Only subject alternative names count. A wildcard must be the whole first label and matches exactly one label. There is
 //! no minimum number of labels after it, so `*.etcd` matches `etcd-2.etcd`.
 
-use super::{Certificate, Names};
+use super::{Certificate, CertNames};
 use std::net::IpAddr;
 
 /// An error reports the number of names instead of listing them if there are at least this many.
@@ -31,7 +31,7 @@ impl Certificate {
     }
 }
 
-impl Names {
+impl CertNames {
     /// Returns Go's message for a host that is not among these names.
     pub(crate) fn mismatch(&self, host: &str) -> String {
         let is_ip = host.parse::<IpAddr>().is_ok();

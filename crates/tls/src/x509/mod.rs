@@ -22,7 +22,7 @@ use std::time::SystemTime;
 
 /// The identities in a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Names {
+pub struct CertNames {
     /// The subject's last common name, as in Go. Empty if it has none.
     pub common_name: String,
     /// The DNS subject alternative names.
@@ -33,8 +33,8 @@ pub struct Names {
 
 /// A summary of a certificate for diagnostics.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shown {
-    pub names: Names,
+pub struct CertSummary {
+    pub names: CertNames,
     /// The issuer's common name. Empty if it has none.
     pub issuer: String,
     pub not_before: SystemTime,

@@ -93,16 +93,16 @@ impl Jwt {
         if !unknown.is_empty() {
             warn!(keys = ?unknown, "unknown JWT options");
         }
-        let invalid = |why: &str| {
-            warn!(error = why, "problem loading JWT options");
+        let invalid = |reason: &str| {
+            warn!(error = reason, "problem loading JWT options");
             INVALID_OPTIONS.to_owned()
         };
-        let given = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
-        let ttl = given("ttl").map_or(Ok(TTL_DEFAULT_NS), go::parse_duration).map_err(|e| invalid(&e))?;
+        let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
+        let ttl = option("ttl").map_or(Ok(TTL_DEFAULT_NS), go::parse_duration).map_err(|e| invalid(&e))?;
         let read = |path: &str| tls::read_file(path).map_err(|e| invalid(&e));
-        let public = given("pub-key").map(read).transpose()?.filter(|key| !key.is_empty());
-        let private = given("priv-key").map(read).transpose()?.filter(|key| !key.is_empty());
-        let method = given("sign-method").and_then(|name| METHODS.iter().find(|method| method.name == name));
+        let public = option("pub-key").map(read).transpose()?.filter(|key| !key.is_empty());
+        let private = option("priv-key").map(read).transpose()?.filter(|key| !key.is_empty());
+        let method = option("sign-method").and_then(|name| METHODS.iter().find(|method| method.name == name));
         let method = method.ok_or_else(|| invalid("auth: invalid auth signature method"))?;
         Jwt::with_keys(method, ttl / 1_000_000_000, private.as_deref(), public.as_deref())
     }
@@ -143,8 +143,8 @@ impl Jwt {
     pub fn sign_claims(&self, claims: &str) -> Result<String, api::Error> {
         let verify_only = || api::Error::Other("auth: token signing attempted with verify-only key".into());
         let signer = self.signer.as_ref().ok_or_else(verify_only)?;
-        let head = json!({"alg": self.method, "typ": "JWT"}).to_string();
-        let signed = format!("{}.{}", BASE64.encode(head), BASE64.encode(claims));
+        let header = json!({"alg": self.method, "typ": "JWT"}).to_string();
+        let signed = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
         let signature = signer.sign(signed.as_bytes()).map_err(|e| api::Error::Other(e.into()))?;
         Ok(format!("{signed}.{}", BASE64.encode(signature)))
     }
@@ -152,16 +152,16 @@ impl Jwt {
     /// Verifies a JWT and returns its user, or `None` if it is invalid or expired.
     pub fn user(&self, token: &str, now_s: i64) -> Option<User> {
         let (signed, signature) = token.rsplit_once('.')?;
-        let (head, claims) = signed.split_once('.')?;
-        let head = object(head)?;
-        if head.get("alg")?.as_str()? != self.method {
+        let (header, claims) = signed.split_once('.')?;
+        let header = decode_object(header)?;
+        if header.get("alg")?.as_str()? != self.method {
             return None;
         }
         if !self.verifier.verifies(signed.as_bytes(), &BASE64.decode(signature).ok()?) {
             return None;
         }
-        let claims = object(claims)?;
-        in_time(&claims, now_s)?;
+        let claims = decode_object(claims)?;
+        check_time_claims(&claims, now_s)?;
         let name = claims.get("username")?.as_str()?.to_owned();
         // Go decodes JSON numbers as floats. The cast saturates values that are out of range.
         let revision = claims.get("revision")?.as_f64()? as u64;
@@ -176,12 +176,12 @@ pub fn with_known_key() -> Jwt {
     Jwt::with_keys(method, 300, Some(b"known"), None).expect("HMAC accepts any key")
 }
 
-fn object(text: &str) -> Option<serde_json::Map<String, Value>> {
+fn decode_object(text: &str) -> Option<serde_json::Map<String, Value>> {
     serde_json::from_slice(&BASE64.decode(text).ok()?).ok()
 }
 
 /// Checks the optional `exp` and `nbf` claims at one-second resolution. Returns `None` if the token is not valid at `now_s`.
-fn in_time(claims: &serde_json::Map<String, Value>, now_s: i64) -> Option<()> {
+fn check_time_claims(claims: &serde_json::Map<String, Value>, now_s: i64) -> Option<()> {
     let number = |name: &str| match claims.get(name) {
         None => Some(None),
         Some(value) => value.as_f64().map(|seconds| Some(seconds.floor())),
@@ -217,12 +217,12 @@ fn public_key(kind: Kind, key: &[u8]) -> Result<Verifier, String> {
     match kind {
         // HMAC has no public key.
         Kind::Hmac(_) => Err(MISSING_KEY.into()),
-        _ => parsed(kind, PublicKey::parse(&pem(key)?).map_err(unusable_public_key)?.spki()),
+        _ => parse_verifier(kind, PublicKey::parse(&pem(key)?).map_err(unusable_public_key)?.spki()),
     }
 }
 
 /// Makes a verifier from a DER `SubjectPublicKeyInfo` or the raw form of an elliptic curve key.
-fn parsed(kind: Kind, key: &[u8]) -> Result<Verifier, String> {
+fn parse_verifier(kind: Kind, key: &[u8]) -> Result<Verifier, String> {
     let curve = |algorithm| ParsedPublicKey::new(algorithm, key).map(Verifier::Curve).map_err(unusable_public_key);
     match kind {
         Kind::Rsa(scheme) => {
@@ -258,9 +258,9 @@ impl Signer {
     fn verifier(&self, kind: Kind) -> Result<Verifier, String> {
         match self {
             Signer::Hmac(key) => Ok(Verifier::Hmac(key.clone())),
-            Signer::Rsa(key, _) => parsed(kind, key.public_key().spki()),
-            Signer::Ec(pair) => parsed(kind, pair.public_key().as_ref()),
-            Signer::Ed(pair) => parsed(kind, pair.public_key().as_ref()),
+            Signer::Rsa(key, _) => parse_verifier(kind, key.public_key().spki()),
+            Signer::Ec(pair) => parse_verifier(kind, pair.public_key().as_ref()),
+            Signer::Ed(pair) => parse_verifier(kind, pair.public_key().as_ref()),
         }
     }
 }
@@ -316,7 +316,7 @@ mod tests {
     ];
 
     #[test]
-    fn what_is_signed_is_read_with_either_key_until_its_time_is_over() {
+    fn token_verifies_with_either_key_until_expiry() {
         for (method, private, public) in KEYS {
             let signer = jwt(method, Some(private), None).unwrap();
             let token = signer.sign("al\"ice", 7, NOW).unwrap();
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_of_another_method_is_none_even_where_the_key_fits() {
+    fn token_with_other_algorithm_is_rejected() {
         let (small, large) =
             (jwt("RS256", Some("rsa.key"), None).unwrap(), jwt("RS512", Some("rsa.key"), None).unwrap());
         assert_eq!(large.user(&small.sign("root", 1, NOW).unwrap(), NOW), None);
@@ -345,7 +345,7 @@ mod tests {
 
     /// Missing or mistyped JWT claims used to crash Go etcd (etcd #15676).
     #[test]
-    fn claims_that_are_missing_or_strange_make_no_user() {
+    fn missing_or_malformed_claims_are_rejected() {
         let jwt = jwt("HS256", Some("hmac.key"), None).unwrap();
         let forge = |claims: &str| {
             let signed = format!("{}.{}", BASE64.encode(r#"{"alg":"HS256","typ":"JWT"}"#), BASE64.encode(claims));
@@ -378,17 +378,17 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_options_that_do_not_fit_are_refused() {
-        let refusal = |method, private, public| jwt(method, private, public).err();
-        assert_eq!(refusal("RS256", Some("rsa.key"), Some("ec256.pub")).map(|e| e.len() > 10), Some(true));
-        assert_eq!(refusal("ES256", Some("ec384.key"), None).map(|e| e.len() > 10), Some(true));
-        assert_eq!(refusal("ES256", None, None).as_deref(), Some(MISSING_KEY));
-        assert_eq!(refusal("HS256", None, Some("rsa.pub")).as_deref(), Some(MISSING_KEY));
-        assert_eq!(refusal("none", Some("rsa.key"), None).as_deref(), Some(INVALID_OPTIONS));
-        assert_eq!(refusal("RS256", Some("no such file"), None).as_deref(), Some(INVALID_OPTIONS));
+    fn invalid_keys_and_options_are_rejected() {
+        let error = |method, private, public| jwt(method, private, public).err();
+        assert_eq!(error("RS256", Some("rsa.key"), Some("ec256.pub")).map(|e| e.len() > 10), Some(true));
+        assert_eq!(error("ES256", Some("ec384.key"), None).map(|e| e.len() > 10), Some(true));
+        assert_eq!(error("ES256", None, None).as_deref(), Some(MISSING_KEY));
+        assert_eq!(error("HS256", None, Some("rsa.pub")).as_deref(), Some(MISSING_KEY));
+        assert_eq!(error("none", Some("rsa.key"), None).as_deref(), Some(INVALID_OPTIONS));
+        assert_eq!(error("RS256", Some("no such file"), None).as_deref(), Some(INVALID_OPTIONS));
         assert_eq!(Jwt::new(&BTreeMap::from([("ttl", "x")])).err().as_deref(), Some(INVALID_OPTIONS));
         let other = Ed25519KeyPair::generate().unwrap();
-        let verifier = parsed(Kind::Ed, other.public_key().as_ref()).unwrap();
+        let verifier = parse_verifier(Kind::Ed, other.public_key().as_ref()).unwrap();
         let pair = Jwt { verifier, ..jwt("EdDSA", Some("ed.key"), None).unwrap() };
         assert_eq!(pair.check_pair().err().as_deref(), Some(KEY_MISMATCH));
     }

@@ -1,18 +1,18 @@
 //! Verifies and hashes passwords before a request is proposed (etcd `Authenticate`, `UserAdd`, `UserChangePassword`). Plaintext passwords never reach the core thread, so they cannot appear in the raft log or in log messages.
 
-use super::super::door::Door;
+use super::super::handler::Handler;
 use api::Error;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use server::{Request, Response, Who};
+use server::{Request, Response, Principal};
 use store::Applied;
 
 /// Verifies a name and password and returns a token. Starts over if the auth revision changed meanwhile, because the password may have changed.
-pub async fn login(door: &Door, r: pb::AuthenticateRequest) -> Result<Response, Error> {
-    let auth = &door.shared.auth;
-    catch_up(door).await?;
+pub async fn login(handler: &Handler, r: pb::AuthenticateRequest) -> Result<Response, Error> {
+    let auth = &handler.shared.auth;
+    read_barrier(handler).await?;
     loop {
-        let applied = door.shared.applied.load_full();
+        let applied = handler.shared.applied.load_full();
         let stored = stored_password(&applied, &r.name).inspect_err(|error| {
             // Clients try to log in whenever they have credentials, also while auth is disabled.
             if *error != Error::AuthNotEnabled {
@@ -27,37 +27,37 @@ pub async fn login(door: &Door, r: pb::AuthenticateRequest) -> Result<Response, 
         let (name, simple_token) = (r.name.clone(), auth.provider.prefix()?);
         let assign = pb::InternalAuthenticateRequest { name, simple_token, password: String::new() };
         let Response::TokenAssigned { response, auth_revision } =
-            door.ask(Who::Stranger, Request::AssignToken(assign)).await?
+            handler.call_core(Principal::Anonymous, Request::AssignToken(assign)).await?
         else {
             return Err(Error::Other("internal error: unexpected response to a login".into()));
         };
-        let response = auth.passwords.run(auth.finish(response, r.name.clone(), auth_revision)).await?;
-        if applied.auth().revision() == door.shared.applied.load().auth().revision() {
+        let response = auth.passwords.run(auth.issue_token(response, r.name.clone(), auth_revision)).await?;
+        if applied.auth().revision() == handler.shared.applied.load().auth().revision() {
             return Ok(Response::Authenticate(response));
         }
     }
 }
 
 /// Performs a linearizable read, so that this member has applied everything committed before the call.
-async fn catch_up(door: &Door) -> Result<(), Error> {
+async fn read_barrier(handler: &Handler) -> Result<(), Error> {
     let linearize = Request::MemberList(pb::MemberListRequest { linearizable: true });
-    door.ask(Who::Member, linearize).await.map(drop)
+    handler.call_core(Principal::Member, linearize).await.map(drop)
 }
 
 /// Checks that the caller is an administrator before a new password is hashed, so that unauthorized requests cannot delay logins in the shared bcrypt pool. The authoritative check runs at apply time.
 ///
 /// # Errors
 /// The caller is not authorized, even after this member has caught up.
-pub async fn may_change_users(door: &Door, who: &Who) -> Result<(), Error> {
+pub async fn may_change_users(handler: &Handler, principal: &Principal) -> Result<(), Error> {
     let check = || {
-        let applied = door.shared.applied.load_full();
-        applied.auth().check_admin(&who.claim(applied.auth())?)
+        let applied = handler.shared.applied.load_full();
+        applied.auth().check_admin(&principal.claim(applied.auth())?)
     };
     if check().is_ok() {
         return Ok(());
     }
     // This member may not have applied the entry that made the caller an administrator yet.
-    catch_up(door).await?;
+    read_barrier(handler).await?;
     check()
 }
 
@@ -108,7 +108,7 @@ mod tests {
     use api::pb::authpb::UserAddOptions;
 
     #[test]
-    fn no_password_is_proposed_not_even_one_that_nobody_wanted() {
+    fn plaintext_password_is_never_proposed() {
         let add = |no_password| {
             let options = Some(UserAddOptions { no_password });
             let name = "alice".into();

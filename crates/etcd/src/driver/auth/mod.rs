@@ -15,7 +15,7 @@ mod provider;
 mod signing;
 
 pub use login::{login, may_change_users, new_password, with_hash};
-pub use passwords::{Passwords, check_length};
+pub use passwords::{PasswordPool, check_length};
 pub use provider::Provider;
 
 use super::Clock;
@@ -23,7 +23,7 @@ use crate::config::Config;
 use api::pb::etcdserverpb as pb;
 use rpc::Caller;
 use server::access::{Client, User};
-use server::{Fatal, TokenChange, Who};
+use server::{Fatal, TokenChange, Principal};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,25 +31,25 @@ use store::Applied;
 use tokio::time::{Instant, sleep};
 
 /// Initial delay before rechecking a token that this member may not have applied yet. The delay doubles, because forged tokens must stay cheap.
-pub(super) const PACE: Duration = Duration::from_millis(2);
+pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(2);
 /// Maximum delay between checks while waiting for this member to catch up.
-pub(super) const PACE_MAX: Duration = Duration::from_millis(250);
+pub(super) const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 /// Authentication state shared by all threads of the member.
 pub struct Auth {
     pub provider: Provider,
-    pub passwords: Passwords,
+    pub passwords: PasswordPool,
     clock: Clock,
     /// How long to wait for a lagging member to apply the entry that assigned a token.
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// The result of checking a caller's credentials.
 #[derive(Debug)]
-pub enum Judged {
-    Known(Who),
+pub enum AuthOutcome {
+    Resolved(Principal),
     /// This member may not have applied the entry that assigned the token. Retry later.
-    Early,
+    NotYetApplied,
 }
 
 impl Auth {
@@ -57,82 +57,82 @@ impl Auth {
     ///
     /// # Errors
     /// The `--auth-token` options or key files are invalid.
-    pub fn new(config: &Config, clock: Clock, patience: Duration) -> Result<Auth, Fatal> {
+    pub fn new(config: &Config, clock: Clock, timeout: Duration) -> Result<Auth, Fatal> {
         let provider = Provider::new(&config.auth_token, config.auth_token_ttl).map_err(Fatal::new)?;
-        Ok(Auth { provider, passwords: Passwords::start(config.bcrypt_cost)?, clock, patience })
+        Ok(Auth { provider, passwords: PasswordPool::start(config.bcrypt_cost)?, clock, timeout })
     }
 
     /// Applies a token change from the raft log.
-    pub fn change(&self, change: TokenChange) {
-        self.provider.change(change, self.clock.now_ms());
+    pub fn apply_token_change(&self, change: TokenChange) {
+        self.provider.apply_token_change(change, self.clock.now_ms());
     }
 
     /// Returns a job that produces the final login response with the current keys. See [`Provider::issue_token`].
-    pub fn finish(
+    pub fn issue_token(
         &self,
         response: pb::AuthenticateResponse,
         user: String,
         auth_revision: u64,
     ) -> impl FnOnce() -> Result<pb::AuthenticateResponse, api::Error> + Send + 'static {
-        self.provider.finish(response, user, auth_revision, self.clock.now_ms())
+        self.provider.issue_token(response, user, auth_revision, self.clock.now_ms())
     }
 
     /// Resolves the caller's credentials to a principal. A token takes precedence over a client certificate.
-    pub fn judge(&self, caller: &Caller, applied: &Applied) -> Judged {
-        if let Some(who) = &caller.principal {
-            return Judged::Known(who.clone());
+    pub fn try_authenticate(&self, caller: &Caller, applied: &Applied) -> AuthOutcome {
+        if let Some(principal) = &caller.principal {
+            return AuthOutcome::Resolved(principal.clone());
         }
-        let Some(token) = &caller.token else { return Judged::Known(certified(caller)) };
+        let Some(token) = &caller.token else { return AuthOutcome::Resolved(certificate_principal(caller)) };
         let user = match self.provider.user(token, self.clock.now_ms()) {
             Some(user) => Ok(user),
             // Wait for an unknown token only if auth is enabled; otherwise the token is irrelevant.
-            None if applied.auth().is_enabled() && self.provider.may_come(token, applied.index()) => {
-                return Judged::Early;
+            None if applied.auth().is_enabled() && self.provider.may_be_unapplied(token, applied.index()) => {
+                return AuthOutcome::NotYetApplied;
             }
-            None if applied.auth().is_enabled() => Err(unknown(token)),
+            None if applied.auth().is_enabled() => Err(invalid_token(token)),
             None => Err(api::Error::InvalidAuthToken),
         };
-        Judged::Known(Who::Client(Arc::new(Client { user, token: Some(token.clone()) })))
+        AuthOutcome::Resolved(Principal::Client(Arc::new(Client { user, token: Some(token.clone()) })))
     }
 
     /// Rechecks a token that was unknown when its request arrived. The member may have applied `auth enable` and the login while it caught up for a linearizable read.
-    pub fn judge_again(&self, who: Who, applied: &Applied) -> Who {
-        let Who::Client(client) = &who else { return who };
-        let (Err(api::Error::InvalidAuthToken), Some(token)) = (&client.user, &client.token) else { return who };
+    pub fn reauthenticate(&self, principal: Principal, applied: &Applied) -> Principal {
+        let Principal::Client(client) = &principal else { return principal };
+        let (Err(api::Error::InvalidAuthToken), Some(token)) = (&client.user, &client.token) else { return principal };
         match self.provider.user(token, self.clock.now_ms()).filter(|_| applied.auth().is_enabled()) {
-            Some(user) => Who::Client(Arc::new(Client { user: Ok(user), token: Some(token.clone()) })),
-            None => who,
+            Some(user) => Principal::Client(Arc::new(Client { user: Ok(user), token: Some(token.clone()) })),
+            None => principal,
         }
     }
 
     /// Authenticates the caller without waiting. A token that this member has not applied yet is invalid.
-    pub fn judge_now(&self, caller: &Caller, applied: &Applied) -> Who {
-        match self.judge(caller, applied) {
-            Judged::Known(who) => who,
-            Judged::Early => {
-                let user = Err(caller.token.as_deref().map_or(api::Error::InvalidAuthToken, unknown));
+    pub fn authenticate_now(&self, caller: &Caller, applied: &Applied) -> Principal {
+        match self.try_authenticate(caller, applied) {
+            AuthOutcome::Resolved(principal) => principal,
+            AuthOutcome::NotYetApplied => {
+                let user = Err(caller.token.as_deref().map_or(api::Error::InvalidAuthToken, invalid_token));
                 let client = Client { user, token: caller.token.clone() };
-                Who::Client(Arc::new(client))
+                Principal::Client(Arc::new(client))
             }
         }
     }
 
     /// Authenticates the caller, waiting up to the request timeout for this member to apply the token's entry.
-    pub async fn judge_patiently(&self, caller: &Caller, applied: impl Fn() -> Arc<Applied>) -> Who {
-        let (deadline, mut pace) = (Instant::now() + self.patience, PACE);
+    pub async fn authenticate(&self, caller: &Caller, applied: impl Fn() -> Arc<Applied>) -> Principal {
+        let (deadline, mut backoff) = (Instant::now() + self.timeout, BACKOFF_MIN);
         while Instant::now() < deadline {
-            if let Judged::Known(who) = self.judge(caller, &applied()) {
-                return who;
+            if let AuthOutcome::Resolved(principal) = self.try_authenticate(caller, &applied()) {
+                return principal;
             }
-            sleep(pace).await;
-            pace = (pace * 2).min(PACE_MAX);
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
-        self.judge_now(caller, &applied())
+        self.authenticate_now(caller, &applied())
     }
 }
 
 /// Logs an invalid token and returns the error. As in Go etcd, only a fingerprint of the token is logged.
-fn unknown(token: &str) -> api::Error {
+fn invalid_token(token: &str) -> api::Error {
     let sum = Sha256::digest(token);
     let fingerprint: String = sum.iter().take(6).map(|byte| format!("{byte:02x}")).collect();
     tracing::warn!("token-fingerprint" = fingerprint, "invalid auth token");
@@ -140,17 +140,17 @@ fn unknown(token: &str) -> api::Error {
 }
 
 /// Returns the principal named by the client certificate's common name, or the anonymous principal.
-fn certified(caller: &Caller) -> Who {
-    let Some(name) = &caller.common_name else { return Who::Stranger };
+fn certificate_principal(caller: &Caller) -> Principal {
+    let Some(name) = &caller.common_name else { return Principal::Anonymous };
     let user = User { name: name.clone(), revision: None, login_revision: None };
-    Who::Client(Arc::new(Client { user: Ok(user), token: None }))
+    Principal::Client(Arc::new(Client { user: Ok(user), token: None }))
 }
 
 /// Parsers of untrusted input, exposed for fuzzing.
 #[doc(hidden)]
 pub mod decoders {
     /// Signs arbitrary, possibly malformed JWT claims with the fuzzing key.
-    pub fn signed_token(claims: &str) -> String {
+    pub fn sign_jwt(claims: &str) -> String {
         super::jwt::with_known_key().sign_claims(claims).expect("the fuzzing key can sign")
     }
 

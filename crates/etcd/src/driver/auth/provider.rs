@@ -1,9 +1,9 @@
 //! The token providers that `--auth-token` selects: simple tokens stored by each member, self-contained JWTs, or none.
 
-use super::signing::Signing;
+use super::signing::JwtKeys;
 use api::pb::etcdserverpb as pb;
 use parking_lot::Mutex;
-use rpc::metrics::FileFigures;
+use rpc::metrics::KeyFileStats;
 use server::access::User;
 use server::{TokenChange, Tokens, token_index};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -12,13 +12,13 @@ use tracing::warn;
 /// Default lifetime of a simple token in seconds (etcd `simpleTokenTTLDefault`).
 const TTL_DEFAULT: u64 = 300;
 /// Length of the random prefix of a simple token, as in Go etcd.
-const PREFIX: usize = 16;
+const PREFIX_LEN: usize = 16;
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
 /// Issues and validates auth tokens.
 pub enum Provider {
     Simple(Mutex<Tokens>),
-    Jwt(Signing),
+    Jwt(JwtKeys),
     /// No tokens are issued or accepted, so only client certificates identify callers.
     None,
 }
@@ -35,7 +35,7 @@ impl Provider {
             "jwt" => {
                 let options = parts.filter_map(|part| part.split_once('='));
                 let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-                Signing::new(options).map(Provider::Jwt)
+                JwtKeys::new(options).map(Provider::Jwt)
             }
             _ => {
                 warn!("simple token is not cryptographically signed");
@@ -46,9 +46,9 @@ impl Provider {
     }
 
     /// Applies a token change from the raft log. Only simple tokens are affected.
-    pub fn change(&self, change: TokenChange, now_ms: u64) {
+    pub fn apply_token_change(&self, change: TokenChange, now_ms: u64) {
         if let Provider::Simple(tokens) = self {
-            tokens.lock().change(change, now_ms);
+            tokens.lock().apply(change, now_ms);
         }
     }
 
@@ -56,21 +56,21 @@ impl Provider {
     pub fn user(&self, token: &str, now_ms: u64) -> Option<User> {
         match self {
             Provider::Simple(tokens) => tokens.lock().user(token, now_ms),
-            Provider::Jwt(signing) => signing.newest(now_ms).user(token, now_s()),
+            Provider::Jwt(signing) => signing.current(now_ms).user(token, now_s()),
             Provider::None => None,
         }
     }
 
     /// Returns reload statistics for the JWT key files, or `None` if JWTs are not used.
-    pub fn figures(&self) -> Option<FileFigures> {
+    pub fn stats(&self) -> Option<KeyFileStats> {
         match self {
-            Provider::Jwt(signing) => Some(signing.figures()),
+            Provider::Jwt(signing) => Some(signing.stats()),
             Provider::Simple(_) | Provider::None => None,
         }
     }
 
     /// Returns whether an unknown token may have been assigned by an entry that is not applied yet.
-    pub fn may_come(&self, token: &str, applied: u64) -> bool {
+    pub fn may_be_unapplied(&self, token: &str, applied: u64) -> bool {
         matches!(self, Provider::Simple(_)) && token_index(token).is_some_and(|index| index >= applied)
     }
 
@@ -80,13 +80,13 @@ impl Provider {
     /// The system's random number generator failed.
     pub fn prefix(&self) -> Result<String, api::Error> {
         match self {
-            Provider::Simple(_) => draw(),
+            Provider::Simple(_) => random_prefix(),
             Provider::Jwt(_) | Provider::None => Ok(String::new()),
         }
     }
 
     /// Returns a job that turns the applied login result into the client's response. It may sign a JWT, which is slow, so run it on the password pool.
-    pub fn finish(
+    pub fn issue_token(
         &self,
         response: pb::AuthenticateResponse,
         user: String,
@@ -95,7 +95,7 @@ impl Provider {
     ) -> impl FnOnce() -> Result<pb::AuthenticateResponse, api::Error> + Send + 'static {
         let jwt = match self {
             Provider::Simple(_) => Ok(None),
-            Provider::Jwt(signing) => Ok(Some(signing.newest(now_ms))),
+            Provider::Jwt(signing) => Ok(Some(signing.current(now_ms))),
             Provider::None => Err(api::Error::AuthFailed),
         };
         move || match jwt? {
@@ -109,14 +109,14 @@ impl Provider {
 }
 
 /// Generates a token prefix of uniformly random letters.
-fn draw() -> Result<String, api::Error> {
-    let mut prefix = String::with_capacity(PREFIX);
-    let mut bytes = [0; 2 * PREFIX];
-    while prefix.len() < PREFIX {
+fn random_prefix() -> Result<String, api::Error> {
+    let mut prefix = String::with_capacity(PREFIX_LEN);
+    let mut bytes = [0; 2 * PREFIX_LEN];
+    while prefix.len() < PREFIX_LEN {
         getrandom::fill(&mut bytes).map_err(|e| api::Error::Other(e.to_string().into()))?;
-        let fair = bytes.iter().map(|b| usize::from(*b)).filter(|n| *n < LETTERS.len() * 4);
-        let left = PREFIX - prefix.len();
-        prefix.extend(fair.take(left).map(|n| char::from(LETTERS[n % LETTERS.len()])));
+        let unbiased = bytes.iter().map(|b| usize::from(*b)).filter(|n| *n < LETTERS.len() * 4);
+        let left = PREFIX_LEN - prefix.len();
+        prefix.extend(unbiased.take(left).map(|n| char::from(LETTERS[n % LETTERS.len()])));
     }
     Ok(prefix)
 }
@@ -132,17 +132,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_is_sixteen_letters_and_never_the_same() {
-        let drawn: std::collections::BTreeSet<String> = (0..100).map(|_| draw().unwrap()).collect();
-        assert_eq!(drawn.len(), 100);
-        assert!(drawn.iter().all(|p| p.len() == 16 && p.bytes().all(|b| b.is_ascii_alphabetic())));
+    fn prefix_is_sixteen_random_letters() {
+        let prefixes: std::collections::BTreeSet<String> = (0..100).map(|_| random_prefix().unwrap()).collect();
+        assert_eq!(prefixes.len(), 100);
+        assert!(prefixes.iter().all(|p| p.len() == 16 && p.bytes().all(|b| b.is_ascii_alphabetic())));
     }
 
     #[test]
-    fn only_simple_tokens_may_come_later() {
+    fn only_simple_tokens_wait_for_apply() {
         let simple = Provider::new("simple", 0).unwrap();
-        assert!(simple.may_come("a.7", 7) && simple.may_come("a.8", 7));
-        assert!(!simple.may_come("a.6", 7) && !simple.may_come("a", 7));
-        assert!(!Provider::new("", 0).unwrap().may_come("a.8", 7));
+        assert!(simple.may_be_unapplied("a.7", 7) && simple.may_be_unapplied("a.8", 7));
+        assert!(!simple.may_be_unapplied("a.6", 7) && !simple.may_be_unapplied("a", 7));
+        assert!(!Provider::new("", 0).unwrap().may_be_unapplied("a.8", 7));
     }
 }

@@ -15,21 +15,21 @@ use tracing::{info, warn};
 
 const PREFIX: &str = "/_etcd/registry";
 /// Maximum exponent of the retry backoff, which grows from 2 s to 256 s. As in Go etcd, retries never stop.
-const DOUBLINGS_MAX: u32 = 8;
+const MAX_BACKOFF_EXPONENT: u32 = 8;
 
 /// The reason that discovery failed.
 #[derive(Debug)]
-enum Failure {
+enum DiscoveryError {
     /// A permanent failure, with Go etcd's error text.
-    Refused(&'static str),
+    Permanent(&'static str),
     Client(Error),
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for DiscoveryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Refused(text) => f.write_str(text),
-            Failure::Client(e) => e.fmt(f),
+            DiscoveryError::Permanent(text) => f.write_str(text),
+            DiscoveryError::Client(e) => e.fmt(f),
         }
     }
 }
@@ -38,10 +38,10 @@ impl fmt::Display for Failure {
 ///
 /// # Errors
 /// Discovery failed. The message is Go etcd's, plus a hint.
-pub fn join(config: &Config, id: u64, own: &str) -> Result<String, String> {
-    let failed = |why: &dyn fmt::Display| {
+pub fn join(config: &Config, id: u64, local: &str) -> Result<String, String> {
+    let failed = |error: &dyn fmt::Display| {
         format!(
-            "failed to join discovery cluster ({why}): a discovery token can bootstrap only one cluster; for a new cluster, generate a new token and put the cluster size under {PREFIX}/TOKEN/_config/size at {}",
+            "failed to join discovery cluster ({error}): a discovery token can bootstrap only one cluster; for a new cluster, generate a new token and put the cluster size under {PREFIX}/TOKEN/_config/size at {}",
             config.discovery_endpoints.join(",")
         )
     };
@@ -49,7 +49,7 @@ pub fn join(config: &Config, id: u64, own: &str) -> Result<String, String> {
     info!("discovery-token" = config.discovery_token, "Bootstrapping cluster using v3 discovery.");
     runtime
         .block_on(async {
-            let client = Client::connect(settings(config)).await.map_err(Failure::Client)?;
+            let client = Client::connect(client_config(config)).await.map_err(DiscoveryError::Client)?;
             let mut discovery = Discovery {
                 client,
                 request_timeout: config.discovery_request_timeout,
@@ -57,19 +57,19 @@ pub fn join(config: &Config, id: u64, own: &str) -> Result<String, String> {
                 own_key: member_key(&config.discovery_token, id),
                 failures: 0,
             };
-            discovery.join(own).await
+            discovery.join(local).await
         })
-        .map_err(|why: Failure| failed(&why))
+        .map_err(|error: DiscoveryError| failed(&error))
 }
 
-fn settings(config: &Config) -> client::Config {
+fn client_config(config: &Config) -> client::Config {
     // etcd's help documents `name:password`. With --discovery-password, a colon is part of the name, as in Go.
     let (name, password) = match config.discovery_user.split_once(':') {
         Some(both) if config.discovery_password.is_empty() => both,
         _ => (config.discovery_user.as_str(), config.discovery_password.as_str()),
     };
     let default = client::Config::default();
-    let given = |bytes: i64, default| usize::try_from(bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(default);
+    let positive_or = |bytes: i64, default| usize::try_from(bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(default);
     client::Config {
         endpoints: config.discovery_endpoints.clone(),
         tls: tls(config),
@@ -78,8 +78,8 @@ fn settings(config: &Config) -> client::Config {
         keepalive_timeout: config.discovery_keepalive_timeout,
         user: (!name.is_empty() && !password.is_empty()).then(|| (name.to_owned(), password.to_owned())),
         token: Some(config.discovery_auth_token.clone()).filter(|token| !token.is_empty()),
-        send_bytes_max: given(config.discovery_max_request_bytes, default.send_bytes_max),
-        recv_bytes_max: given(config.discovery_max_recv_bytes, default.recv_bytes_max),
+        send_bytes_max: positive_or(config.discovery_max_request_bytes, default.send_bytes_max),
+        recv_bytes_max: positive_or(config.discovery_max_recv_bytes, default.recv_bytes_max),
         ..default
     }
 }
@@ -94,8 +94,8 @@ fn tls(config: &Config) -> Option<tls::Settings> {
         server_name: Some(config.discovery_server_name.clone()).filter(|name| !name.is_empty()),
         ..tls::Settings::default()
     };
-    let nothing = settings == tls::Settings::default() && config.discovery_insecure_transport;
-    (!nothing).then_some(settings)
+    let is_plaintext = settings == tls::Settings::default() && config.discovery_insecure_transport;
+    (!is_plaintext).then_some(settings)
 }
 
 fn members_prefix(token: &str) -> String {
@@ -116,13 +116,13 @@ struct Discovery {
 }
 
 impl Discovery {
-    async fn join(&mut self, own: &str) -> Result<String, Failure> {
+    async fn join(&mut self, local: &str) -> Result<String, DiscoveryError> {
         self.check().await?;
-        self.register(own).await;
+        self.register(local).await;
         loop {
             let (mut registry, size, revision) = self.check().await?;
             match self.wait_for_others(&mut registry, size, revision).await {
-                Ok(()) => return registry.founders(size),
+                Ok(()) => return registry.initial_cluster(size),
                 Err(e) => self.back_off("waiting for peers", &e).await,
             }
         }
@@ -133,27 +133,27 @@ impl Discovery {
         self.client.with_timeout(self.request_timeout)
     }
 
-    async fn back_off(&mut self, step: &str, why: &Error) {
-        self.failures = (self.failures + 1).min(DOUBLINGS_MAX);
+    async fn back_off(&mut self, step: &str, error: &Error) {
+        self.failures = (self.failures + 1).min(MAX_BACKOFF_EXPONENT);
         let wait = Duration::from_secs(1 << self.failures);
-        warn!(reason = step, error = %why, backoff = ?wait, "retry connecting to discovery service");
+        warn!(reason = step, error = %error, backoff = ?wait, "retry connecting to discovery service");
         tokio::time::sleep(wait).await;
     }
 
     /// Returns the registered members, the expected cluster size and the revision of the read. Retries until the discovery service responds.
-    async fn check(&mut self) -> Result<(Registry, usize, i64), Failure> {
+    async fn check(&mut self) -> Result<(Registry, usize, i64), DiscoveryError> {
         loop {
-            match self.look().await {
-                Err(Failure::Client(e)) => self.back_off("cluster status check", &e).await,
-                answered => {
+            match self.fetch_registry().await {
+                Err(DiscoveryError::Client(e)) => self.back_off("cluster status check", &e).await,
+                result => {
                     self.failures = 0;
-                    return answered;
+                    return result;
                 }
             }
         }
     }
 
-    async fn look(&self) -> Result<(Registry, usize, i64), Failure> {
+    async fn fetch_registry(&self) -> Result<(Registry, usize, i64), DiscoveryError> {
         let size = self.size().await?;
         let prefix = members_prefix(&self.token);
         let request = pb::RangeRequest {
@@ -161,34 +161,34 @@ impl Discovery {
             key: prefix.clone().into(),
             ..pb::RangeRequest::default()
         };
-        let found = self.client().range(request).await.map_err(Failure::Client)?;
+        let response = self.client().range(request).await.map_err(DiscoveryError::Client)?;
         let mut registry = Registry::default();
-        found.kvs.iter().for_each(|kv| registry.add(kv));
-        if !registry.has_room(&self.own_key, size) {
-            return Err(Failure::Refused("discovery: cluster is full"));
+        response.kvs.iter().for_each(|kv| registry.add(kv));
+        if !registry.can_join(&self.own_key, size) {
+            return Err(DiscoveryError::Permanent("discovery: cluster is full"));
         }
-        Ok((registry, size, found.header.map_or(0, |header| header.revision)))
+        Ok((registry, size, response.header.map_or(0, |header| header.revision)))
     }
 
-    async fn size(&self) -> Result<usize, Failure> {
+    async fn size(&self) -> Result<usize, DiscoveryError> {
         let key = format!("{PREFIX}/{}/_config/size", self.token);
         let request = pb::RangeRequest { key: key.into(), ..pb::RangeRequest::default() };
-        let found = self.client().range(request).await.map_err(Failure::Client)?;
-        let Some(kv) = found.kvs.first() else {
-            return Err(Failure::Refused("discovery: size key not found"));
+        let response = self.client().range(request).await.map_err(DiscoveryError::Client)?;
+        let Some(kv) = response.kvs.first() else {
+            return Err(DiscoveryError::Permanent("discovery: size key not found"));
         };
-        parse_size(&kv.value).ok_or(Failure::Refused("discovery: size key is bad"))
+        parse_size(&kv.value).ok_or(DiscoveryError::Permanent("discovery: size key is bad"))
     }
 
-    async fn register(&mut self, own: &str) {
+    async fn register(&mut self, local: &str) {
         let key = self.own_key.clone();
         let request =
-            pb::PutRequest { key: key.clone().into(), value: own.to_owned().into(), ..pb::PutRequest::default() };
+            pb::PutRequest { key: key.clone().into(), value: local.to_owned().into(), ..pb::PutRequest::default() };
         while let Err(e) = self.client().put(request.clone()).await {
             self.back_off("register member itself", &e).await;
         }
         self.failures = 0;
-        info!("memberKey" = key, "memberInfo" = own, "register member itself successfully");
+        info!("memberKey" = key, "memberInfo" = local, "register member itself successfully");
     }
 
     async fn wait_for_others(&self, registry: &mut Registry, size: usize, revision: i64) -> Result<(), Error> {
@@ -225,12 +225,12 @@ fn parse_size(value: &[u8]) -> Option<usize> {
 ///
 /// # Errors
 /// The size or a peer URL is invalid, or the cluster is full.
-pub fn founders_of(size: &[u8], own: &str, members: &[KeyValue]) -> Result<String, String> {
+pub fn parse_discovery_members(size: &[u8], local: &str, members: &[KeyValue]) -> Result<String, String> {
     let size = parse_size(size).ok_or("discovery: size key is bad")?;
     let mut registry = Registry::default();
     members.iter().for_each(|kv| registry.add(kv));
-    match registry.has_room(own, size) {
-        true => registry.founders(size).map_err(|e| e.to_string()),
+    match registry.can_join(local, size) {
+        true => registry.initial_cluster(size).map_err(|e| e.to_string()),
         false => Err("discovery: cluster is full".into()),
     }
 }
@@ -254,7 +254,7 @@ impl Registry {
     fn add(&mut self, kv: &KeyValue) {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         let (key, value) = (text(&kv.key), text(&kv.value));
-        let fault = if !value.contains('=') {
+        let message = if !value.contains('=') {
             "invalid peer info returned from discovery service"
         } else if self.members.iter().any(|(_, known, _)| *known == key) {
             "found duplicate peer from discovery service"
@@ -263,20 +263,20 @@ impl Registry {
             self.members.push((kv.create_revision, key, value));
             return self.members.sort();
         };
-        warn!("memberKey" = key, "memberInfo" = value, "{fault}");
+        warn!("memberKey" = key, "memberInfo" = value, "{message}");
     }
 
     /// Returns whether the member with key `local` is, or can still become, one of the first `size` to register.
-    fn has_room(&self, own: &str, size: usize) -> bool {
-        self.members.len() < size || self.members[..size].iter().any(|(_, key, _)| key == own)
+    fn can_join(&self, local: &str, size: usize) -> bool {
+        self.members.len() < size || self.members[..size].iter().any(|(_, key, _)| key == local)
     }
 
-    fn founders(&self, size: usize) -> Result<String, Failure> {
-        let founders: Vec<&str> = self.members.iter().take(size).map(|(.., value)| value.as_str()).collect();
-        let text = founders.join(",");
-        match crate::config::named(&text) {
+    fn initial_cluster(&self, size: usize) -> Result<String, DiscoveryError> {
+        let initial_members: Vec<&str> = self.members.iter().take(size).map(|(.., value)| value.as_str()).collect();
+        let text = initial_members.join(",");
+        match crate::config::parse_urls_map(&text) {
             Ok(_) => Ok(text),
-            Err(_) => Err(Failure::Refused("discovery: invalid peer URL")),
+            Err(_) => Err(DiscoveryError::Permanent("discovery: invalid peer URL")),
         }
     }
 }
@@ -290,9 +290,9 @@ mod tests {
     }
 
     #[test]
-    fn the_registry_is_asked_as_the_settings_say() {
+    fn client_config_follows_discovery_settings() {
         let mut config = Config::default();
-        let plain = settings(&config);
+        let plain = client_config(&config);
         assert_eq!((plain.tls, plain.user, plain.token), (None, None, None));
         assert_eq!((plain.dial_timeout.as_secs(), plain.keepalive_timeout.as_secs()), (2, 6));
         let text = "discovery-config:\n  token: t\n  client:\n    endpoints: [a:1]\n    dial-timeout: 11000000000\n    \
@@ -300,12 +300,12 @@ mod tests {
                     max-recv-bytes: 15\n    auth: {username: u, password: p, token: k}\n    secure: {cert: c, key: kk, \
                     cacert: a, server-name: nn, insecure-skip-tls-verify: true}\n";
         crate::config::read_file(text, &mut config).unwrap();
-        let asked = settings(&config);
-        assert_eq!(asked.endpoints, ["a:1"]);
-        assert_eq!((asked.dial_timeout.as_secs(), asked.keepalive_timeout.as_secs()), (11, 13));
-        assert_eq!(asked.keepalive_time.map(|t| t.as_secs()), Some(12));
-        assert_eq!((asked.send_bytes_max, asked.recv_bytes_max), (14, 15));
-        assert_eq!((asked.user, asked.token), (Some(("u".into(), "p".into())), Some("k".into())));
+        let actual = client_config(&config);
+        assert_eq!(actual.endpoints, ["a:1"]);
+        assert_eq!((actual.dial_timeout.as_secs(), actual.keepalive_timeout.as_secs()), (11, 13));
+        assert_eq!(actual.keepalive_time.map(|t| t.as_secs()), Some(12));
+        assert_eq!((actual.send_bytes_max, actual.recv_bytes_max), (14, 15));
+        assert_eq!((actual.user, actual.token), (Some(("u".into(), "p".into())), Some("k".into())));
         let expected = tls::Settings {
             cert: "c".into(),
             key: "kk".into(),
@@ -314,15 +314,15 @@ mod tests {
             skip_verify: true,
             ..tls::Settings::default()
         };
-        assert_eq!(asked.tls, Some(expected));
+        assert_eq!(actual.tls, Some(expected));
         config = Config { discovery_insecure_transport: false, ..Config::default() };
-        assert_eq!(settings(&config).tls, Some(tls::Settings::default()), "TLS should be enabled even without certificate files");
+        assert_eq!(client_config(&config).tls, Some(tls::Settings::default()), "TLS should be enabled even without certificate files");
         config = Config { discovery_user: "u:p".into(), ..Config::default() };
-        assert_eq!(settings(&config).user, Some(("u".into(), "p".into())));
+        assert_eq!(client_config(&config).user, Some(("u".into(), "p".into())));
     }
 
     #[test]
-    fn the_first_to_register_are_the_founders() {
+    fn first_registrations_form_initial_cluster() {
         let mut registry = Registry::default();
         for (key, value, revision) in [
             ("c", "c=http://c:1", 9),
@@ -333,15 +333,15 @@ mod tests {
         ] {
             registry.add(&kv(key, value, revision));
         }
-        assert_eq!(registry.founders(2).unwrap(), "a=http://a:1,b=http://b:1,b=http://b:2");
-        assert!(registry.has_room("a", 2) && registry.has_room("b", 2) && !registry.has_room("c", 2));
-        assert!(registry.has_room("c", 3) && registry.has_room("new", 4) && !registry.has_room("new", 3));
+        assert_eq!(registry.initial_cluster(2).unwrap(), "a=http://a:1,b=http://b:1,b=http://b:2");
+        assert!(registry.can_join("a", 2) && registry.can_join("b", 2) && !registry.can_join("c", 2));
+        assert!(registry.can_join("c", 3) && registry.can_join("new", 4) && !registry.can_join("new", 3));
         registry.add(&kv("d", "d=nowhere", 10));
-        assert!(matches!(registry.founders(4), Err(Failure::Refused("discovery: invalid peer URL"))));
+        assert!(matches!(registry.initial_cluster(4), Err(DiscoveryError::Permanent("discovery: invalid peer URL"))));
     }
 
     #[test]
-    fn keys_are_those_of_gos_members() {
+    fn registry_keys_match_go() {
         assert_eq!(member_key("t", 0xd040), "/_etcd/registry/t/members/d040");
         assert_eq!(prefix_end("/members"), b"/membert");
     }

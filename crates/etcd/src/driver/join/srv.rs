@@ -48,15 +48,15 @@ pub fn initial_cluster(config: &Config, lookup: &dyn Lookup) -> Result<String, S
         let service = format!("{service}{suffix}");
         match members(config, lookup, scheme, &service) {
             Ok(members) => found.extend(members),
-            Err(why) => failures.push(format!("error querying DNS SRV records for _{service} {why}")),
+            Err(reason) => failures.push(format!("error querying DNS SRV records for _{service} {reason}")),
         }
     }
-    let why = failures.join("\n");
+    let reason = failures.join("\n");
     if !failures.is_empty() {
-        warn!(error = why, "failed to resolve during SRV discovery");
+        warn!(error = reason, "failed to resolve during SRV discovery");
     }
     if found.is_empty() {
-        return Err(why);
+        return Err(reason);
     }
     found.iter().for_each(|node| info!(node, "got bootstrap from DNS for etcd-server"));
     Ok(found.join(","))
@@ -67,16 +67,16 @@ fn members(config: &Config, lookup: &dyn Lookup, scheme: &str, service: &str) ->
     for url in &config.initial_advertise_peer_urls {
         own.push((lookup.address(&url.host, url.port)?, url));
     }
-    let (mut found, mut last, mut unnamed) = (Vec::new(), None, 0);
+    let (mut found, mut last_error, mut unnamed) = (Vec::new(), None, 0);
     for Record { target, port, .. } in lookup.records(&format!("_{service}._tcp.{}", config.discovery_srv))? {
         let address = match lookup.address(&target, port) {
             Ok(address) => address,
-            Err(why) => {
-                last = Some(why);
+            Err(reason) => {
+                last_error = Some(reason);
                 continue;
             }
         };
-        let own = own.iter().find(|(of, _)| *of == address).map(|(_, url)| *url);
+        let own = own.iter().find(|(local_address, _)| *local_address == address).map(|(_, url)| *url);
         let name = match own {
             Some(_) => config.name.clone(),
             None => {
@@ -86,12 +86,12 @@ fn members(config: &Config, lookup: &dyn Lookup, scheme: &str, service: &str) ->
         };
         let host = go::join_host_port(target.trim_end_matches('.'), port);
         match own.filter(|url| url.scheme_text() != scheme) {
-            Some(url) => last = Some(mismatch(scheme, &host, service, url)),
+            Some(url) => last_error = Some(mismatch(scheme, &host, service, url)),
             None => found.push(format!("{name}={scheme}://{host}")),
         }
     }
-    match last {
-        Some(why) if found.is_empty() => Err(why),
+    match last_error {
+        Some(reason) if found.is_empty() => Err(reason),
         _ => Ok(found),
     }
 }
@@ -103,7 +103,7 @@ fn mismatch(scheme: &str, host: &str, service: &str, own: &Url) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::named;
+    use crate::config::parse_urls_map;
 
     /// A fake DNS zone in which `a.` is 10.0.0.1, `b.` is 10.0.0.2, and other hosts do not resolve.
     struct Zone(&'static [(&'static str, &'static [(&'static str, u16)])]);
@@ -137,25 +137,25 @@ mod tests {
     }
 
     #[test]
-    fn records_name_the_founders_and_find_this_member_by_its_address() {
+    fn srv_records_list_members_and_identify_local_one_by_address() {
         let zone = Zone(&[("_etcd-server._tcp.x.org", &[("b.", 2380), ("a.", 2380), ("lost.", 1), ("b.", 2381)])]);
         let found = initial_cluster(&config("http://a:2380"), &zone).unwrap();
         assert_eq!(found, "0=http://b:2380,me=http://a:2380,1=http://b:2381");
-        assert_eq!(named(&found).unwrap().len(), 3);
+        assert_eq!(parse_urls_map(&found).unwrap().len(), 3);
         let named = Config { discovery_srv_name: "c1".into(), ..config("http://a:2380") };
         let zone = Zone(&[("_etcd-server-c1._tcp.x.org", &[("a.", 2380)])]);
         assert_eq!(initial_cluster(&named, &zone).unwrap(), "me=http://a:2380");
     }
 
     #[test]
-    fn both_services_count() {
+    fn tls_and_plaintext_services_are_combined() {
         let zone = Zone(&[("_etcd-server-ssl._tcp.x.org", &[("b.", 1)]), ("_etcd-server._tcp.x.org", &[("a.", 2)])]);
         let found = initial_cluster(&config("http://a:2"), &zone).unwrap();
         assert_eq!(found, "0=https://b:1,me=http://a:2");
     }
 
     #[test]
-    fn failures_are_told_as_etcd_tells_them() {
+    fn errors_match_go() {
         let text = initial_cluster(&config("http://a:2"), &Zone(&[])).unwrap_err();
         assert_eq!(
             text,

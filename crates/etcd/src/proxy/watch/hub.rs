@@ -1,6 +1,6 @@
 //! Groups of watchers on the same key range, and the upstream watches that feed them.
 
-use super::stream::{Offered, Outbox};
+use super::stream::{OfferResult, Outbox};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::{Event, event::EventType};
 use bytes::Bytes;
@@ -17,7 +17,7 @@ const FRAGMENT_BYTES: usize = 2 << 20;
 
 /// The parameters that must match for watchers to share an upstream watch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Range {
+pub struct WatchKey {
     pub key: Bytes,
     pub end: Bytes,
     pub prev_kv: bool,
@@ -44,36 +44,36 @@ pub struct Watcher {
 
 /// All watches served by the proxy.
 #[derive(Debug)]
-pub struct Watches {
+pub struct WatchProxy {
     client: Client,
     namespace: Option<Namespace>,
-    hubs: Mutex<HashMap<Range, Arc<Hub>>>,
+    hubs: Mutex<HashMap<WatchKey, Arc<Hub>>>,
 }
 
 /// The watcher groups of one key range.
 #[derive(Debug)]
 struct Hub {
-    range: Range,
+    range: WatchKey,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     groups: BTreeMap<u64, Group>,
-    begun: u64,
+    last_group_id: u64,
     /// Whether this hub has been removed from the proxy's hub map.
-    gone: bool,
+    removed: bool,
 }
 
 #[derive(Debug)]
 struct Group {
-    members: Vec<Watcher>,
+    watchers: Vec<Watcher>,
     /// Next revision to deliver, or 0 if it is unknown until the upstream watch is created.
     next: i64,
     created: bool,
     /// Whether the group has finished replaying history.
-    is_current: bool,
-    ask_progress: Arc<Notify>,
+    is_synced: bool,
+    progress_request: Arc<Notify>,
     pump: AbortHandle,
 }
 
@@ -83,14 +83,14 @@ impl Drop for Group {
     }
 }
 
-impl Watches {
+impl WatchProxy {
     /// Creates a watch proxy that opens upstream watches through `client`.
-    pub fn new(client: Client, namespace: Option<Namespace>) -> Arc<Watches> {
-        Arc::new(Watches { client, namespace, hubs: Mutex::default() })
+    pub fn new(client: Client, namespace: Option<Namespace>) -> Arc<WatchProxy> {
+        Arc::new(WatchProxy { client, namespace, hubs: Mutex::default() })
     }
 
     /// Starts a watcher in a new group.
-    pub fn begin(self: &Arc<Self>, range: &Range, watcher: Watcher) {
+    pub fn add(self: &Arc<Self>, range: &WatchKey, watcher: Watcher) {
         let mut hubs = self.hubs.lock();
         let hub = hubs
             .entry(range.clone())
@@ -98,26 +98,26 @@ impl Watches {
         let hub = hub.clone();
         let mut state = hub.state.lock();
         drop(hubs);
-        debug_assert!(!state.gone, "a removed hub must not be in the map");
-        self.begin_group(&hub, &mut state, watcher);
+        debug_assert!(!state.removed, "a removed hub must not be in the map");
+        self.start_group(&hub, &mut state, watcher);
     }
 
-    fn begin_group(self: &Arc<Self>, hub: &Arc<Hub>, state: &mut State, watcher: Watcher) {
+    fn start_group(self: &Arc<Self>, hub: &Arc<Hub>, state: &mut State, watcher: Watcher) {
         // Do not restart a watcher that was canceled in the meantime.
-        if !watcher.outbox.has(watcher.id) {
+        if !watcher.outbox.contains(watcher.id) {
             return;
         }
-        state.begun += 1;
-        let (number, ask_progress) = (state.begun, Arc::new(Notify::new()));
-        let pump = Pump { watches: self.clone(), hub: hub.clone(), number, ask_progress: ask_progress.clone() };
+        state.last_group_id += 1;
+        let (group_id, progress_request) = (state.last_group_id, Arc::new(Notify::new()));
+        let pump = Pump { watches: self.clone(), hub: hub.clone(), group_id, progress_request: progress_request.clone() };
         let watch = self.watch(&hub.range, &watcher);
         let pump = tokio::spawn(pump.run(watch)).abort_handle();
-        let (next, is_current) = (watcher.next, watcher.next == 0);
-        let group = Group { members: vec![watcher], next, created: false, is_current, ask_progress, pump };
-        state.groups.insert(number, group);
+        let (next, is_synced) = (watcher.next, watcher.next == 0);
+        let group = Group { watchers: vec![watcher], next, created: false, is_synced, progress_request, pump };
+        state.groups.insert(group_id, group);
     }
 
-    fn watch(&self, range: &Range, watcher: &Watcher) -> Watch {
+    fn watch(&self, range: &WatchKey, watcher: &Watcher) -> Watch {
         let client = self.client.with_token(range.token.clone());
         let client = if range.leader_required { client.with_leader_required() } else { client };
         let mut request = pb::WatchCreateRequest {
@@ -129,30 +129,30 @@ impl Watches {
             ..Default::default()
         };
         if let Some(namespace) = &self.namespace {
-            namespace.watch(&mut request);
+            namespace.prefix_watch(&mut request);
         }
         client.watch(request)
     }
 
     /// Removes a watcher, and its group if that becomes empty.
-    pub fn end(&self, range: &Range, outbox: &Arc<Outbox>, id: i64) {
+    pub fn remove(&self, range: &WatchKey, outbox: &Arc<Outbox>, id: i64) {
         let Some(hub) = self.hubs.lock().get(range).cloned() else { return };
         let mut state = hub.state.lock();
         for group in state.groups.values_mut() {
-            group.members.retain(|member| !(member.id == id && Arc::ptr_eq(&member.outbox, outbox)));
+            group.watchers.retain(|watcher| !(watcher.id == id && Arc::ptr_eq(&watcher.outbox, outbox)));
         }
-        state.groups.retain(|_, group| !group.members.is_empty());
+        state.groups.retain(|_, group| !group.watchers.is_empty());
         drop(state);
-        self.tidy(&hub);
+        self.remove_if_empty(&hub);
     }
 
     /// Sends a progress request on the watcher's upstream watch. The result is reported to its outbox.
-    pub fn ask_progress(&self, range: &Range, outbox: &Arc<Outbox>, id: i64) {
+    pub fn request_progress(&self, range: &WatchKey, outbox: &Arc<Outbox>, id: i64) {
         let Some(hub) = self.hubs.lock().get(range).cloned() else { return };
         let state = hub.state.lock();
-        let own = |member: &Watcher| member.id == id && Arc::ptr_eq(&member.outbox, outbox);
-        if let Some(group) = state.groups.values().find(|group| group.members.iter().any(own)) {
-            group.ask_progress.notify_one();
+        let is_target = |watcher: &Watcher| watcher.id == id && Arc::ptr_eq(&watcher.outbox, outbox);
+        if let Some(group) = state.groups.values().find(|group| group.watchers.iter().any(is_target)) {
+            group.progress_request.notify_one();
         }
     }
 
@@ -160,76 +160,76 @@ impl Watches {
     pub fn coalesced(&self) -> usize {
         let hubs: Vec<Arc<Hub>> = self.hubs.lock().values().cloned().collect();
         let shared = |hub: &Arc<Hub>| -> usize {
-            hub.state.lock().groups.values().map(|group| group.members.len().saturating_sub(1)).sum()
+            hub.state.lock().groups.values().map(|group| group.watchers.len().saturating_sub(1)).sum()
         };
         hubs.iter().map(shared).sum()
     }
 
-    fn tidy(&self, hub: &Arc<Hub>) {
+    fn remove_if_empty(&self, hub: &Arc<Hub>) {
         let mut hubs = self.hubs.lock();
         let mut state = hub.state.lock();
-        if state.groups.is_empty() && !state.gone {
-            state.gone = true;
+        if state.groups.is_empty() && !state.removed {
+            state.removed = true;
             hubs.remove(&hub.range);
         }
     }
 
     /// Delivers an upstream response to a group. Returns whether the group still exists.
-    fn deliver(self: &Arc<Self>, hub: &Arc<Hub>, number: u64, mut response: pb::WatchResponse) -> bool {
+    fn deliver(self: &Arc<Self>, hub: &Arc<Hub>, group_id: u64, mut response: pb::WatchResponse) -> bool {
         if let Some(namespace) = &self.namespace {
-            namespace.watched(&mut response);
+            namespace.unprefix_watch(&mut response);
         }
         let mut state = hub.state.lock();
-        let Some(group) = state.groups.get_mut(&number) else { return false };
+        let Some(group) = state.groups.get_mut(&group_id) else { return false };
         if response.canceled {
-            let members = std::mem::take(&mut group.members);
-            state.groups.remove(&number);
-            match <[Watcher; 1]>::try_from(members) {
+            let watchers = std::mem::take(&mut group.watchers);
+            state.groups.remove(&group_id);
+            match <[Watcher; 1]>::try_from(watchers) {
                 Ok([only]) => only.cancel(&response),
                 // The cancellation may not apply to every watcher, so restart each with its own upstream watch.
-                Err(members) => members.into_iter().for_each(|member| self.begin_group(hub, &mut state, member)),
+                Err(watchers) => watchers.into_iter().for_each(|watcher| self.start_group(hub, &mut state, watcher)),
             }
             return false;
         }
         let lagging = group.deliver(&response);
         for watcher in lagging {
-            watcher.outbox.clone().set_aside(hub.range.clone(), watcher);
+            watcher.outbox.clone().add_victim(hub.range.clone(), watcher);
         }
-        if group.members.is_empty() {
-            state.groups.remove(&number);
+        if group.watchers.is_empty() {
+            state.groups.remove(&group_id);
             return false;
         }
-        state.join(number)
+        state.coalesce(group_id)
     }
 
     /// Handles the failure of a group's upstream watch. A sole watcher receives the error. Several watchers each retry in their own group.
-    fn fail(self: &Arc<Self>, hub: &Arc<Hub>, number: u64, error: Error) {
+    fn fail(self: &Arc<Self>, hub: &Arc<Hub>, group_id: u64, error: Error) {
         let mut state = hub.state.lock();
-        let Some(mut group) = state.groups.remove(&number) else { return };
-        let members = std::mem::take(&mut group.members);
-        match <[Watcher; 1]>::try_from(members) {
+        let Some(mut group) = state.groups.remove(&group_id) else { return };
+        let watchers = std::mem::take(&mut group.watchers);
+        match <[Watcher; 1]>::try_from(watchers) {
             Ok([only]) => only.outbox.fail(error.into()),
-            Err(members) => members.into_iter().for_each(|member| self.begin_group(hub, &mut state, member)),
+            Err(watchers) => watchers.into_iter().for_each(|watcher| self.start_group(hub, &mut state, watcher)),
         }
     }
 }
 
 impl State {
     /// Merges a group into the largest synced group that it has caught up with. Returns whether the group still exists.
-    fn join(&mut self, number: u64) -> bool {
-        let Some(group) = self.groups.get(&number).filter(|group| group.created) else { return true };
+    fn coalesce(&mut self, group_id: u64) -> bool {
+        let Some(group) = self.groups.get(&group_id).filter(|group| group.created) else { return true };
         let next = group.next;
         let fits = |(other, candidate): &(&u64, &Group)| {
-            **other != number && candidate.created && candidate.is_current && candidate.next <= next
+            **other != group_id && candidate.created && candidate.is_synced && candidate.next <= next
         };
-        let best = self.groups.iter().filter(fits).max_by_key(|(_, candidate)| candidate.members.len());
+        let best = self.groups.iter().filter(fits).max_by_key(|(_, candidate)| candidate.watchers.len());
         let Some(best) = best.map(|(best, _)| *best) else { return true };
-        let members = self.groups.remove(&number).map(|mut group| std::mem::take(&mut group.members));
-        if let (Some(members), Some(group)) = (members, self.groups.get_mut(&best)) {
-            let asked = members.iter().any(|member| member.outbox.awaits_progress_of(member.id));
-            group.members.extend(members);
-            if asked {
-                group.ask_progress.notify_one();
+        let watchers = self.groups.remove(&group_id).map(|mut group| std::mem::take(&mut group.watchers));
+        if let (Some(watchers), Some(group)) = (watchers, self.groups.get_mut(&best)) {
+            let progress_pending = watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
+            group.watchers.extend(watchers);
+            if progress_pending {
+                group.progress_request.notify_one();
             }
         }
         false
@@ -245,26 +245,26 @@ impl Group {
             self.created = true;
             self.next = if self.next == 0 { revision + 1 } else { self.next };
         } else if is_progress {
-            self.is_current = true;
+            self.is_synced = true;
             self.next = self.next.max(revision + 1);
         } else if let Some(last) = last_revision(&response.events) {
             self.next = self.next.max(last + 1);
             // The header holds the store's current revision, so the replay is complete when the events reach it.
-            self.is_current |= last == revision;
-            crate::proxy::metrics::events_coalesced(self.members.len().saturating_sub(1));
+            self.is_synced |= last == revision;
+            crate::proxy::metrics::events_coalesced(self.watchers.len().saturating_sub(1));
         }
         let mut lagging = Vec::new();
-        self.members.retain_mut(|member| {
-            let taken = member.take(response, revision, is_progress);
-            if let Offered::Full = taken {
-                lagging.push(member.clone());
+        self.watchers.retain_mut(|watcher| {
+            let result = watcher.deliver(response, revision, is_progress);
+            if let OfferResult::Full = result {
+                lagging.push(watcher.clone());
             }
-            matches!(taken, Offered::Taken)
+            matches!(result, OfferResult::Queued)
         });
         // Request progress, because otherwise an idle watch never learns that it has no history left to replay.
-        let asked = self.members.iter().any(|member| member.outbox.awaits_progress_of(member.id));
-        if response.created && (!self.is_current || asked) {
-            self.ask_progress.notify_one();
+        let progress_pending = self.watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
+        if response.created && (!self.is_synced || progress_pending) {
+            self.progress_request.notify_one();
         }
         lagging
     }
@@ -275,71 +275,71 @@ fn last_revision(events: &[Event]) -> Option<i64> {
 }
 
 impl Watcher {
-    fn take(&mut self, response: &pb::WatchResponse, revision: i64, is_progress: bool) -> Offered {
+    fn deliver(&mut self, response: &pb::WatchResponse, revision: i64, is_progress: bool) -> OfferResult {
         if response.created {
-            return self.begin(response, revision);
+            return self.on_created(response, revision);
         }
         if is_progress {
-            return self.take_progress(response, revision);
+            return self.on_progress(response, revision);
         }
         let fresh = |event: &&Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision >= self.next);
         let wanted = |event: &&Event| !self.filters.iter().any(|filter| is_filtered(*filter, event));
         let events: Vec<Event> = response.events.iter().filter(fresh).filter(wanted).cloned().collect();
         let next = last_revision(&response.events).map_or(0, |last| last + 1);
         if !events.is_empty() {
-            let told = pb::WatchResponse { header: response.header, watch_id: self.id, events, ..Default::default() };
-            let pieces = if self.takes_fragments { fragments(told) } else { vec![told] };
-            match self.outbox.offer_all(self.id, pieces) {
-                Offered::Taken => {}
+            let reply = pb::WatchResponse { header: response.header, watch_id: self.id, events, ..Default::default() };
+            let chunks = if self.takes_fragments { fragments(reply) } else { vec![reply] };
+            match self.outbox.offer_all(self.id, chunks) {
+                OfferResult::Queued => {}
                 refused => return refused,
             }
         }
         self.next = self.next.max(next);
-        Offered::Taken
+        OfferResult::Queued
     }
 
     /// Handles a `created` response. A reopened upstream watch sends another one, but the client receives only the first.
-    fn begin(&mut self, response: &pb::WatchResponse, revision: i64) -> Offered {
+    fn on_created(&mut self, response: &pb::WatchResponse, revision: i64) -> OfferResult {
         if self.created {
-            return Offered::Taken;
+            return OfferResult::Queued;
         }
-        let told =
+        let reply =
             pb::WatchResponse { header: response.header, watch_id: self.id, created: true, ..Default::default() };
-        let taken = self.outbox.offer(told);
-        if let Offered::Taken = taken {
+        let result = self.outbox.offer(reply);
+        if let OfferResult::Queued = result {
             self.created = true;
             self.next = if self.next == 0 { revision + 1 } else { self.next };
         }
-        taken
+        result
     }
 
-    fn take_progress(&mut self, response: &pb::WatchResponse, revision: i64) -> Offered {
+    fn on_progress(&mut self, response: &pb::WatchResponse, revision: i64) -> OfferResult {
         // As on a member, a watch on a future revision reports progress only once that revision is reached.
         let is_early = self.next > revision + 1;
         self.next = self.next.max(revision + 1);
         // Forward only periodic notifications here. Requested progress is reported once for the whole stream.
         if self.wants_progress && response.watch_id >= 0 {
-            let told = pb::WatchResponse { header: response.header, watch_id: self.id, ..Default::default() };
-            match self.outbox.offer(told) {
-                Offered::Taken => {}
+            let reply = pb::WatchResponse { header: response.header, watch_id: self.id, ..Default::default() };
+            match self.outbox.offer(reply) {
+                OfferResult::Queued => {}
                 refused => return refused,
             }
         }
         if !is_early {
-            self.outbox.note_progress(self.id, response.header.as_ref());
+            self.outbox.record_progress(self.id, response.header.as_ref());
         }
-        Offered::Taken
+        OfferResult::Queued
     }
 
     /// Forwards an upstream cancellation to the client.
     fn cancel(self, response: &pb::WatchResponse) {
         let stale = [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
-        if let Some(why) = stale.iter().find(|why| self.created && response.cancel_reason.ends_with(why.message())) {
+        if let Some(error) = stale.iter().find(|error| self.created && response.cancel_reason.ends_with(error.message())) {
             // The watch cannot be resumed with these credentials. End the stream as a member does, so that the client
             // authenticates again.
-            return self.outbox.fail(tonic::Status::unavailable(why.message()));
+            return self.outbox.fail(tonic::Status::unavailable(error.message()));
         }
-        let told = pb::WatchResponse {
+        let reply = pb::WatchResponse {
             header: response.header,
             // As in Go etcd, a watch that was never created has no valid ID.
             watch_id: if self.created { self.id } else { response.watch_id.min(self.id) },
@@ -349,7 +349,7 @@ impl Watcher {
             cancel_reason: response.cancel_reason.clone(),
             ..Default::default()
         };
-        self.outbox.end_with(self.id, told);
+        self.outbox.end_with(self.id, reply);
     }
 }
 
@@ -359,22 +359,22 @@ fn fragments(mut response: pb::WatchResponse) -> Vec<pb::WatchResponse> {
         return vec![response];
     }
     let mut events = std::mem::take(&mut response.events).into_iter().peekable();
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     while events.peek().is_some() {
-        let mut piece = pb::WatchResponse { fragment: true, ..response.clone() };
-        let mut size = piece.encoded_len();
+        let mut chunk = pb::WatchResponse { fragment: true, ..response.clone() };
+        let mut size = chunk.encoded_len();
         while let Some(event) = events.next_if(|event| {
             // Include the protobuf tag and length prefix.
             let length = event.encoded_len();
             size += 1 + prost::length_delimiter_len(length) + length;
-            piece.events.is_empty() || size < FRAGMENT_BYTES
+            chunk.events.is_empty() || size < FRAGMENT_BYTES
         }) {
-            piece.events.push(event);
+            chunk.events.push(event);
         }
-        piece.fragment = events.peek().is_some();
-        pieces.push(piece);
+        chunk.fragment = events.peek().is_some();
+        chunks.push(chunk);
     }
-    pieces
+    chunks
 }
 
 fn is_filtered(filter: i32, event: &Event) -> bool {
@@ -388,10 +388,10 @@ fn is_filtered(filter: i32, event: &Event) -> bool {
 
 /// The task that forwards upstream watch responses to a group while it has watchers.
 struct Pump {
-    watches: Arc<Watches>,
+    watches: Arc<WatchProxy>,
     hub: Arc<Hub>,
-    number: u64,
-    ask_progress: Arc<Notify>,
+    group_id: u64,
+    progress_request: Arc<Notify>,
 }
 
 impl Pump {
@@ -399,25 +399,25 @@ impl Pump {
         loop {
             let response = tokio::select! {
                 response = watch.next() => response,
-                () = self.ask_progress.notified() => {
+                () = self.progress_request.notified() => {
                     watch.request_progress().await;
                     continue;
                 }
             };
-            let goes_on = match response {
-                Ok(Some(response)) => self.watches.deliver(&self.hub, self.number, response),
+            let keep_running = match response {
+                Ok(Some(response)) => self.watches.deliver(&self.hub, self.group_id, response),
                 // The upstream watch was already canceled.
                 Ok(None) => false,
                 Err(error) => {
-                    self.watches.fail(&self.hub, self.number, error);
+                    self.watches.fail(&self.hub, self.group_id, error);
                     false
                 }
             };
-            if !goes_on {
+            if !keep_running {
                 break;
             }
         }
-        self.watches.tidy(&self.hub);
+        self.watches.remove_if_empty(&self.hub);
     }
 }
 
@@ -432,17 +432,17 @@ mod tests {
     }
 
     #[test]
-    fn large_responses_come_in_pieces_that_lose_nothing() {
+    fn fragmentation_preserves_all_events() {
         for sizes in [vec![10, 10], vec![3 << 20], vec![1 << 20; 5], vec![3 << 20, 10, 3 << 20, 1 << 20, 1 << 20]] {
             let events: Vec<Event> = sizes.iter().map(|size| event(*size)).collect();
             let whole = pb::WatchResponse { watch_id: 7, events: events.clone(), ..Default::default() };
-            let pieces = fragments(whole);
-            let last = pieces.len() - 1;
-            for (n, piece) in pieces.iter().enumerate() {
-                assert_eq!((piece.watch_id, piece.fragment), (7, n < last));
-                assert!(piece.events.len() == 1 || piece.encoded_len() < FRAGMENT_BYTES, "{sizes:?}");
+            let chunks = fragments(whole);
+            let last = chunks.len() - 1;
+            for (n, chunk) in chunks.iter().enumerate() {
+                assert_eq!((chunk.watch_id, chunk.fragment), (7, n < last));
+                assert!(chunk.events.len() == 1 || chunk.encoded_len() < FRAGMENT_BYTES, "{sizes:?}");
             }
-            let all: Vec<Event> = pieces.into_iter().flat_map(|piece| piece.events).collect();
+            let all: Vec<Event> = chunks.into_iter().flat_map(|chunk| chunk.events).collect();
             assert_eq!(all, events);
         }
         assert_eq!(fragments(pb::WatchResponse { events: vec![event(1 << 20); 5], ..Default::default() }).len(), 5);

@@ -12,5 +12,5 @@
 mod hub;
 mod stream;
 
-pub use hub::Watches;
-pub use stream::{Terms, serve};
+pub use hub::WatchProxy;
+pub use stream::{WatchOptions, serve};

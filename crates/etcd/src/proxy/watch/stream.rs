@@ -1,6 +1,6 @@
 //! One client's watch stream on the gRPC proxy: its watch IDs and the outbox that its watchers share.
 
-use super::hub::{Range, Watcher, Watches};
+use super::hub::{WatchKey, Watcher, WatchProxy};
 use api::pb::etcdserverpb as pb;
 use parking_lot::Mutex;
 use pb::watch_request::RequestUnion;
@@ -21,31 +21,31 @@ const BYTES_MAX: usize = 16 << 20;
 /// Maximum number of server-canceled watch IDs that a stream keeps reserved.
 const ENDED_MAX: usize = 4096;
 /// The watch ID of responses to a failed create request and of stream-wide responses (clientv3 `InvalidWatchID`).
-const NO_WATCHER: i64 = -1;
+const INVALID_WATCH_ID: i64 = -1;
 
 /// The queue of responses for one client, and the state of its watchers.
 #[derive(Debug)]
 pub struct Outbox {
-    watches: Arc<Watches>,
+    watches: Arc<WatchProxy>,
     out: mpsc::Sender<Result<pb::WatchResponse, Status>>,
     bytes: AtomicUsize,
     /// Notified whenever a response is dequeued.
-    taken: Notify,
+    dequeued: Notify,
     inner: Mutex<Inner>,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    watchers: HashMap<i64, Range>,
+    watchers: HashMap<i64, WatchKey>,
     next_id: i64,
     /// Watchers that the cluster canceled. Their IDs stay reserved until the client cancels them too.
     ended: HashSet<i64>,
     /// Watchers that found the outbox full. They restart once it has drained.
-    aside: Vec<(Range, Watcher)>,
+    victims: Vec<(WatchKey, Watcher)>,
     /// Whether a task is already waiting for the outbox to drain.
     is_waiting: bool,
     /// Cancel responses that did not fit in the outbox.
-    ends: Vec<pb::WatchResponse>,
+    pending_cancels: Vec<pb::WatchResponse>,
     /// The error that closes the stream, if it did not fit in the outbox.
     failure: Option<Status>,
     progress: Option<Progress>,
@@ -63,49 +63,49 @@ struct Progress {
 
 /// The result of queuing a response in the outbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Offered {
-    Taken,
+pub enum OfferResult {
+    Queued,
     Full,
     /// The client has disconnected, or the watcher was canceled.
-    Gone,
+    Closed,
 }
 
 impl Outbox {
     /// Returns whether the stream has an active watcher with this ID.
-    pub fn has(&self, id: i64) -> bool {
+    pub fn contains(&self, id: i64) -> bool {
         self.inner.lock().watchers.contains_key(&id)
     }
 
     /// Queues a watcher's response if the outbox has capacity.
-    pub fn offer(&self, response: pb::WatchResponse) -> Offered {
+    pub fn offer(&self, response: pb::WatchResponse) -> OfferResult {
         self.offer_all(response.watch_id, vec![response])
     }
 
     /// Queues all fragments of a watcher's response, or none of them.
-    pub fn offer_all(&self, id: i64, pieces: Vec<pb::WatchResponse>) -> Offered {
+    pub fn offer_all(&self, id: i64, fragments: Vec<pb::WatchResponse>) -> OfferResult {
         let mut inner = self.inner.lock();
         if !inner.watchers.contains_key(&id) {
-            return Offered::Gone;
+            return OfferResult::Closed;
         }
         // An empty outbox accepts a response of any size.
-        if self.out.capacity() < pieces.len() && self.out.capacity() < RESPONSES_MAX {
-            return Offered::Full;
+        if self.out.capacity() < fragments.len() && self.out.capacity() < RESPONSES_MAX {
+            return OfferResult::Full;
         }
-        for (n, piece) in pieces.into_iter().enumerate() {
-            match self.push(&mut inner, piece, n == 0) {
-                Offered::Taken => {}
+        for (n, fragment) in fragments.into_iter().enumerate() {
+            match self.push(&mut inner, fragment, n == 0) {
+                OfferResult::Queued => {}
                 refused => return refused,
             }
         }
-        Offered::Taken
+        OfferResult::Queued
     }
 
     /// Queues one response. The byte limit applies only if `is_bounded` is set.
-    fn push(&self, inner: &mut Inner, response: pb::WatchResponse, is_bounded: bool) -> Offered {
+    fn push(&self, inner: &mut Inner, response: pb::WatchResponse, is_bounded: bool) -> OfferResult {
         let size = response.encoded_len();
         let queued = self.bytes.load(Ordering::Relaxed);
         if is_bounded && queued > 0 && queued + size > BYTES_MAX {
-            return Offered::Full;
+            return OfferResult::Full;
         }
         let header = response.header;
         self.bytes.fetch_add(size, Ordering::Relaxed);
@@ -116,28 +116,28 @@ impl Outbox {
                 if !inner.header.as_ref().is_some_and(newest) {
                     inner.header = header;
                 }
-                Offered::Taken
+                OfferResult::Queued
             }
             Err(refused) => {
                 self.bytes.fetch_sub(size, Ordering::Relaxed);
                 match refused {
-                    mpsc::error::TrySendError::Full(_) => Offered::Full,
-                    mpsc::error::TrySendError::Closed(_) => Offered::Gone,
+                    mpsc::error::TrySendError::Full(_) => OfferResult::Full,
+                    mpsc::error::TrySendError::Closed(_) => OfferResult::Closed,
                 }
             }
         }
     }
 
     /// Parks a watcher that found the outbox full, to restart it once the outbox drains.
-    pub fn set_aside(self: &Arc<Self>, range: Range, watcher: Watcher) {
+    pub fn add_victim(self: &Arc<Self>, range: WatchKey, watcher: Watcher) {
         let mut inner = self.inner.lock();
         if inner.watchers.contains_key(&watcher.id) {
-            inner.aside.push((range, watcher));
-            self.wait_for_room(&mut inner);
+            inner.victims.push((range, watcher));
+            self.schedule_resume(&mut inner);
         }
     }
 
-    fn wait_for_room(self: &Arc<Self>, inner: &mut Inner) {
+    fn schedule_resume(self: &Arc<Self>, inner: &mut Inner) {
         if !std::mem::replace(&mut inner.is_waiting, true) {
             tokio::spawn(self.clone().resume());
         }
@@ -152,15 +152,15 @@ impl Outbox {
         if response.watch_id == id && inner.ended.len() < ENDED_MAX {
             inner.ended.insert(id);
         }
-        self.say(&mut inner, response);
-        self.settle(&mut inner, id, None);
+        self.push_or_defer(&mut inner, response);
+        self.advance_progress(&mut inner, id, None);
     }
 
     /// Queues a response that must not be dropped, deferring it if the outbox is full.
-    fn say(self: &Arc<Self>, inner: &mut Inner, response: pb::WatchResponse) {
-        if !inner.ends.is_empty() || self.push(inner, response.clone(), true) == Offered::Full {
-            inner.ends.push(response);
-            self.wait_for_room(inner);
+    fn push_or_defer(self: &Arc<Self>, inner: &mut Inner, response: pb::WatchResponse) {
+        if !inner.pending_cancels.is_empty() || self.push(inner, response.clone(), true) == OfferResult::Full {
+            inner.pending_cancels.push(response);
+            self.schedule_resume(inner);
         }
     }
 
@@ -169,7 +169,7 @@ impl Outbox {
         if let Err(mpsc::error::TrySendError::Full(Err(status))) = self.out.try_send(Err(status)) {
             let mut inner = self.inner.lock();
             inner.failure = Some(status);
-            self.wait_for_room(&mut inner);
+            self.schedule_resume(&mut inner);
         }
     }
 
@@ -179,11 +179,11 @@ impl Outbox {
     }
 
     /// Records that a watcher has received all events up to the header's revision.
-    pub fn note_progress(&self, id: i64, header: Option<&pb::ResponseHeader>) {
-        self.settle(&mut self.inner.lock(), id, header);
+    pub fn record_progress(&self, id: i64, header: Option<&pb::ResponseHeader>) {
+        self.advance_progress(&mut self.inner.lock(), id, header);
     }
 
-    fn settle(&self, inner: &mut Inner, id: i64, header: Option<&pb::ResponseHeader>) {
+    fn advance_progress(&self, inner: &mut Inner, id: i64, header: Option<&pb::ResponseHeader>) {
         let Some(progress) = &mut inner.progress else { return };
         if !progress.waiting.remove(&id) {
             return;
@@ -200,50 +200,50 @@ impl Outbox {
         if let Some(header) = header.filter(|_| floor < i64::MAX) {
             let header = pb::ResponseHeader { revision: floor, ..header };
             // The notification is dropped if the outbox is full. The client can request progress again.
-            let told = pb::WatchResponse { header: Some(header), watch_id: NO_WATCHER, ..Default::default() };
-            self.push(inner, told, true);
+            let response = pb::WatchResponse { header: Some(header), watch_id: INVALID_WATCH_ID, ..Default::default() };
+            self.push(inner, response, true);
         }
     }
 
     /// Returns whether the outbox is at most half full, by both count and bytes.
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.out.capacity() >= RESPONSES_MAX / 2 && self.bytes.load(Ordering::Relaxed) <= BYTES_MAX / 2
     }
 
     /// Waits until the outbox drains or closes, then sends deferred responses and restarts the parked watchers.
     async fn resume(self: Arc<Self>) {
         loop {
-            let mut taken = std::pin::pin!(self.taken.notified());
-            taken.as_mut().enable();
-            if self.has_room() || self.out.is_closed() {
+            let mut dequeued = std::pin::pin!(self.dequeued.notified());
+            dequeued.as_mut().enable();
+            if self.has_capacity() || self.out.is_closed() {
                 break;
             }
-            taken.await;
+            dequeued.await;
         }
         let mut inner = self.inner.lock();
         inner.is_waiting = false;
-        let ends = std::mem::take(&mut inner.ends);
-        ends.into_iter().for_each(|end| self.say(&mut inner, end));
-        let (failure, aside) = (inner.failure.take(), std::mem::take(&mut inner.aside));
+        let pending_cancels = std::mem::take(&mut inner.pending_cancels);
+        pending_cancels.into_iter().for_each(|response| self.push_or_defer(&mut inner, response));
+        let (failure, victims) = (inner.failure.take(), std::mem::take(&mut inner.victims));
         drop(inner);
         if let Some(status) = failure {
             self.fail(status);
         }
-        aside.into_iter().for_each(|(range, watcher)| self.watches.begin(&range, watcher));
+        victims.into_iter().for_each(|(range, watcher)| self.watches.add(&range, watcher));
     }
 }
 
 /// The auth token and leader requirement of a client's watch stream.
 #[derive(Clone, Debug)]
-pub struct Terms {
+pub struct WatchOptions {
     pub token: Option<String>,
     pub leader_required: bool,
 }
 
 /// Spawns a task that handles a watch stream's requests, and returns the response stream.
 pub fn serve(
-    watches: &Arc<Watches>,
-    terms: Terms,
+    watches: &Arc<WatchProxy>,
+    options: WatchOptions,
     account: rpc::Account,
     requests: tonic::Streaming<pb::WatchRequest>,
 ) -> Responses {
@@ -252,24 +252,24 @@ pub fn serve(
         watches: watches.clone(),
         out,
         bytes: AtomicUsize::new(0),
-        taken: Notify::new(),
+        dequeued: Notify::new(),
         inner: Mutex::default(),
     };
     let outbox = Arc::new(outbox);
-    let asked = Asked { outbox: outbox.clone(), terms, account };
-    let taking = tokio::spawn(asked.take(requests)).abort_handle();
-    Responses { responses, outbox, taking }
+    let handler = RequestHandler { outbox: outbox.clone(), options, account };
+    let request_task = tokio::spawn(handler.run(requests)).abort_handle();
+    Responses { responses, outbox, request_task }
 }
 
 /// Handles the requests of one watch stream.
-struct Asked {
+struct RequestHandler {
     outbox: Arc<Outbox>,
-    terms: Terms,
+    options: WatchOptions,
     account: rpc::Account,
 }
 
-impl Asked {
-    async fn take(self, mut requests: tonic::Streaming<pb::WatchRequest>) {
+impl RequestHandler {
+    async fn run(self, mut requests: tonic::Streaming<pb::WatchRequest>) {
         loop {
             let request = match requests.next().await {
                 Some(Ok(request)) => request,
@@ -280,7 +280,7 @@ impl Asked {
             match request.request_union {
                 Some(RequestUnion::CreateRequest(request)) => {
                     // The watcher keeps the token, and the proxy may open a stream of its own with the same keys and token.
-                    let token = self.terms.token.as_ref().map_or(0, String::len);
+                    let token = self.options.token.as_ref().map_or(0, String::len);
                     match self.account.charge(3 * (rpc::watcher_footprint(&request) + token)) {
                         Ok(charge) => self.create(request, charge).await,
                         Err(status) => return self.outbox.fail(status),
@@ -301,23 +301,23 @@ impl Asked {
         drop(self.outbox.out.send(Ok(response)).await);
     }
 
-    async fn refuse(&self, reason: &str) {
+    async fn reject_create(&self, reason: &str) {
         let header = self.outbox.inner.lock().header.unwrap_or_default();
-        let told = pb::WatchResponse {
+        let response = pb::WatchResponse {
             header: Some(header),
-            watch_id: NO_WATCHER,
+            watch_id: INVALID_WATCH_ID,
             created: true,
             canceled: true,
             cancel_reason: reason.to_owned(),
             ..Default::default()
         };
-        self.reply(told).await;
+        self.reply(response).await;
     }
 
     async fn create(&self, request: pb::WatchCreateRequest, charge: rpc::Charge) {
-        let range = range_of(&request, &self.terms);
+        let range = range_of(&request, &self.options);
         let Some(id) = self.outbox.inner.lock().register(request.watch_id, &range) else {
-            return self.refuse("mvcc: duplicate watch ID provided on the WatchStream").await;
+            return self.reject_create("mvcc: duplicate watch ID provided on the WatchStream").await;
         };
         let watcher = Watcher {
             outbox: self.outbox.clone(),
@@ -329,19 +329,19 @@ impl Asked {
             filters: request.filters,
             _charge: Arc::new(charge),
         };
-        self.outbox.watches.begin(&range, watcher);
+        self.outbox.watches.add(&range, watcher);
     }
 
     async fn cancel(&self, id: i64) {
         let (range, was_ended, header) = {
             let mut inner = self.outbox.inner.lock();
             let (range, was_ended) = (inner.watchers.remove(&id), inner.ended.remove(&id));
-            inner.aside.retain(|(_, watcher)| watcher.id != id);
-            self.outbox.settle(&mut inner, id, None);
+            inner.victims.retain(|(_, watcher)| watcher.id != id);
+            self.outbox.advance_progress(&mut inner, id, None);
             (range, was_ended, inner.header)
         };
         match range {
-            Some(range) => self.outbox.watches.end(&range, &self.outbox, id),
+            Some(range) => self.outbox.watches.remove(&range, &self.outbox, id),
             None if was_ended => {}
             None => return,
         }
@@ -358,14 +358,14 @@ impl Asked {
             inner.watchers.clone()
         };
         for (id, range) in watchers {
-            self.outbox.watches.ask_progress(&range, &self.outbox, id);
+            self.outbox.watches.request_progress(&range, &self.outbox, id);
         }
     }
 }
 
-fn range_of(request: &pb::WatchCreateRequest, terms: &Terms) -> Range {
-    let Terms { token, leader_required } = terms.clone();
-    Range { key: request.key.clone(), end: request.range_end.clone(), prev_kv: request.prev_kv, leader_required, token }
+fn range_of(request: &pb::WatchCreateRequest, options: &WatchOptions) -> WatchKey {
+    let WatchOptions { token, leader_required } = options.clone();
+    WatchKey { key: request.key.clone(), end: request.range_end.clone(), prev_kv: request.prev_kv, leader_required, token }
 }
 
 impl Inner {
@@ -374,8 +374,8 @@ impl Inner {
     }
 
     /// Registers a watcher under the requested ID, or the next free ID if that is 0. Returns `None` if the ID is in use.
-    fn register(&mut self, wanted: i64, range: &Range) -> Option<i64> {
-        let id = match wanted {
+    fn register(&mut self, requested: i64, range: &WatchKey) -> Option<i64> {
+        let id = match requested {
             0 => {
                 while self.is_taken(self.next_id) {
                     self.next_id += 1;
@@ -383,8 +383,8 @@ impl Inner {
                 self.next_id += 1;
                 self.next_id - 1
             }
-            wanted if self.is_taken(wanted) => return None,
-            wanted => wanted,
+            requested if self.is_taken(requested) => return None,
+            requested => requested,
         };
         self.watchers.insert(id, range.clone());
         Some(id)
@@ -396,7 +396,7 @@ impl Inner {
 pub struct Responses {
     responses: mpsc::Receiver<Result<pb::WatchResponse, Status>>,
     outbox: Arc<Outbox>,
-    taking: tokio::task::AbortHandle,
+    request_task: tokio::task::AbortHandle,
 }
 
 impl Stream for Responses {
@@ -404,29 +404,29 @@ impl Stream for Responses {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        let taken = this.responses.poll_recv(cx);
-        if let Poll::Ready(Some(response)) = &taken {
+        let dequeued = this.responses.poll_recv(cx);
+        if let Poll::Ready(Some(response)) = &dequeued {
             if let Ok(response) = response {
                 this.outbox.bytes.fetch_sub(response.encoded_len(), Ordering::Relaxed);
             }
-            this.outbox.taken.notify_waiters();
+            this.outbox.dequeued.notify_waiters();
         }
-        taken
+        dequeued
     }
 }
 
 impl Drop for Responses {
     fn drop(&mut self) {
-        self.taking.abort();
+        self.request_task.abort();
         self.responses.close();
-        self.outbox.taken.notify_waiters();
+        self.outbox.dequeued.notify_waiters();
         let watchers = {
             let mut inner = self.outbox.inner.lock();
-            inner.aside.clear();
+            inner.victims.clear();
             std::mem::take(&mut inner.watchers)
         };
         for (id, range) in watchers {
-            self.outbox.watches.end(&range, &self.outbox, id);
+            self.outbox.watches.remove(&range, &self.outbox, id);
         }
     }
 }

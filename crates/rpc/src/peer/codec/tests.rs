@@ -12,7 +12,7 @@ fn app(term: u64, log_term: u64, index: u64, entries: Vec<Entry>, commit: u64) -
 }
 
 /// Decodes all frames of a msgapp stream, feeding `bytes` in chunks of `size`.
-fn app_frames(bytes: &[u8], size: usize) -> Result<Vec<Frame>, Broken> {
+fn app_frames(bytes: &[u8], size: usize) -> Result<Vec<Frame>, CodecError> {
     let mut decoder = AppDecoder::new(1, 2);
     let mut frames = Vec::new();
     for chunk in bytes.chunks(size) {
@@ -24,7 +24,7 @@ fn app_frames(bytes: &[u8], size: usize) -> Result<Vec<Frame>, Broken> {
     Ok(frames)
 }
 
-fn message_frames(bytes: &[u8], size: usize) -> Result<Vec<Frame>, Broken> {
+fn message_frames(bytes: &[u8], size: usize) -> Result<Vec<Frame>, CodecError> {
     let mut decoder = MessageDecoder::stream();
     let mut frames = Vec::new();
     for chunk in bytes.chunks(size) {
@@ -37,7 +37,7 @@ fn message_frames(bytes: &[u8], size: usize) -> Result<Vec<Frame>, Broken> {
 }
 
 #[test]
-fn heartbeats_of_the_link_have_the_bytes_go_3_7_writes() {
+fn link_heartbeat_encoding_matches_go_3_7() {
     let mut buffer = BytesMut::new();
     put_message_heartbeat(&mut buffer);
     assert_eq!(buffer[..], [0, 0, 0, 0, 0, 0, 0, 2, 8, 8]);
@@ -50,7 +50,7 @@ fn heartbeats_of_the_link_have_the_bytes_go_3_7_writes() {
 
 /// Go etcd 3.5 and 3.6 encode every scalar field, and an empty snapshot with empty metadata.
 #[test]
-fn heartbeats_of_older_members_are_recognised_by_their_fields() {
+fn link_heartbeats_of_older_versions_are_recognized() {
     let gogo = [
         8, 8, 0x10, 0, 0x18, 0, 0x20, 0, 0x28, 0, 0x30, 0, 0x40, 0, 0x4a, 8, 0x12, 6, 0x0a, 0, 0x10, 0, 0x18, 0, 0x50,
         0, 0x58, 0, 0x68, 0,
@@ -61,7 +61,7 @@ fn heartbeats_of_older_members_are_recognised_by_their_fields() {
 }
 
 #[test]
-fn answers_have_the_bytes_go_3_7_writes() {
+fn message_encoding_matches_go_3_7() {
     use MessageType as T;
     let from_to = |kind| Message { kind, to: 5, from: 6, term: 7, ..Message::default() };
     for (message, bytes) in [
@@ -79,7 +79,7 @@ fn answers_have_the_bytes_go_3_7_writes() {
 }
 
 #[test]
-fn a_msgapp_stream_begins_with_a_whole_message_and_goes_on_with_entries() {
+fn msgapp_stream_sends_full_message_then_entry_frames() {
     let mut encoder = AppEncoder::default();
     let mut buffer = BytesMut::new();
     let mut frame = |m: &Message| {
@@ -109,7 +109,7 @@ fn a_msgapp_stream_begins_with_a_whole_message_and_goes_on_with_entries() {
 }
 
 #[test]
-fn nothing_of_term_zero_and_no_gap_goes_as_entries() {
+fn term_zero_or_index_gap_forces_full_message() {
     let mut buffer = BytesMut::new();
     AppEncoder::default().put(&mut buffer, &app(0, 0, 0, vec![], 0));
     assert_eq!(buffer[0], 2);
@@ -124,7 +124,7 @@ fn nothing_of_term_zero_and_no_gap_goes_as_entries() {
 }
 
 #[test]
-fn frames_of_entries_are_rebuilt() {
+fn entry_frames_decode_to_original_messages() {
     let mut encoder = AppEncoder::default();
     let mut buffer = BytesMut::new();
     let messages = [
@@ -143,7 +143,7 @@ fn frames_of_entries_are_rebuilt() {
 }
 
 #[test]
-fn a_snapshot_body_has_a_message_and_then_the_image() {
+fn snapshot_body_is_message_followed_by_database() {
     let metadata = SnapshotMetadata { index: 8, term: 2, ..SnapshotMetadata::default() };
     let snapshot = Some(Snapshot { data: Bytes::from_static(b"{}"), metadata });
     let message = Message { kind: MessageType::MsgSnap, to: 1, from: 2, term: 2, snapshot, ..Message::default() };
@@ -160,76 +160,76 @@ fn a_snapshot_body_has_a_message_and_then_the_image() {
             }
         };
         assert_eq!(head, Frame::Message(message.clone()));
-        let mut image = decoder.into_rest().to_vec();
-        image.extend(chunks.flatten());
-        assert_eq!(image, b"image");
+        let mut database = decoder.into_rest().to_vec();
+        database.extend(chunks.flatten());
+        assert_eq!(database, b"image");
     }
 }
 
-fn claim(len: u64) -> Vec<u8> {
+fn be_u64(len: u64) -> Vec<u8> {
     len.to_be_bytes().to_vec()
 }
 
 #[test]
-fn claims_beyond_the_limits_are_refused_at_once() {
-    let too_long = Broken::TooLong { len: MESSAGE_MAX + 1, max: MESSAGE_MAX };
-    assert_eq!(message_frames(&claim(MESSAGE_MAX + 1), 8), Err(too_long));
-    let too_long = Broken::TooLong { len: MESSAGE_MAX + 1, max: MESSAGE_MAX };
-    assert_eq!(app_frames(&[&[2][..], &claim(MESSAGE_MAX + 1)].concat(), 64), Err(too_long));
+fn oversized_lengths_are_rejected_immediately() {
+    let too_long = CodecError::TooLong { len: MESSAGE_MAX + 1, max: MESSAGE_MAX };
+    assert_eq!(message_frames(&be_u64(MESSAGE_MAX + 1), 8), Err(too_long));
+    let too_long = CodecError::TooLong { len: MESSAGE_MAX + 1, max: MESSAGE_MAX };
+    assert_eq!(app_frames(&[&[2][..], &be_u64(MESSAGE_MAX + 1)].concat(), 64), Err(too_long));
     let mut head = MessageDecoder::snapshot();
-    head.push(claim(SNAPSHOT_MESSAGE_MAX + 1).into());
-    assert_eq!(head.next(), Err(Broken::TooLong { len: SNAPSHOT_MESSAGE_MAX + 1, max: SNAPSHOT_MESSAGE_MAX }));
+    head.push(be_u64(SNAPSHOT_MESSAGE_MAX + 1).into());
+    assert_eq!(head.next(), Err(CodecError::TooLong { len: SNAPSHOT_MESSAGE_MAX + 1, max: SNAPSHOT_MESSAGE_MAX }));
 
     let mut decoder = AppDecoder { term: 1, ..AppDecoder::new(1, 2) };
-    decoder.push([&[1][..], &claim(u64::MAX)].concat().into());
-    assert_eq!(decoder.next(), Err(Broken::TooManyEntries(u64::MAX)));
+    decoder.push([&[1][..], &be_u64(u64::MAX)].concat().into());
+    assert_eq!(decoder.next(), Err(CodecError::TooManyEntries(u64::MAX)));
 }
 
 #[test]
-fn claims_within_the_limits_reserve_nothing() {
+fn declared_lengths_do_not_preallocate() {
     let mut decoder = MessageDecoder::stream();
-    decoder.push([&claim(MESSAGE_MAX)[..], &[0; 100]].concat().into());
+    decoder.push([&be_u64(MESSAGE_MAX)[..], &[0; 100]].concat().into());
     assert_eq!(decoder.next(), Ok(None));
     assert!(decoder.input.partial.capacity() <= GROWTH);
     let mut decoder = AppDecoder { term: 1, ..AppDecoder::new(1, 2) };
-    decoder.push([&[1][..], &claim(ENTRIES_MAX)].concat().into());
+    decoder.push([&[1][..], &be_u64(ENTRIES_MAX)].concat().into());
     assert_eq!(decoder.next(), Ok(None));
     assert_eq!(decoder.entries.capacity(), 0);
 }
 
 #[test]
-fn the_entries_of_one_frame_share_a_limit() {
+fn entries_of_one_frame_share_size_limit() {
     let mut decoder = AppDecoder { term: 1, ..AppDecoder::new(1, 2) };
-    decoder.push([&[1][..], &claim(2)].concat().into());
+    decoder.push([&[1][..], &be_u64(2)].concat().into());
     assert_eq!(decoder.next(), Ok(None));
     decoder.bytes = MESSAGE_MAX - 1;
-    decoder.push(claim(2).into());
-    assert_eq!(decoder.next(), Err(Broken::TooLong { len: 2, max: 1 }));
+    decoder.push(be_u64(2).into());
+    assert_eq!(decoder.next(), Err(CodecError::TooLong { len: 2, max: 1 }));
 }
 
 #[test]
-fn entries_before_any_message_are_refused() {
-    let bytes = [&[1][..], &claim(0), &claim(0)].concat();
-    assert_eq!(app_frames(&bytes, 100), Err(Broken::Unbased));
-    assert_eq!(app_frames(&[3], 1), Err(Broken::UnknownType(3)));
+fn entry_frame_before_first_message_is_rejected() {
+    let bytes = [&[1][..], &be_u64(0), &be_u64(0)].concat();
+    assert_eq!(app_frames(&bytes, 100), Err(CodecError::MissingBase));
+    assert_eq!(app_frames(&[3], 1), Err(CodecError::UnknownType(3)));
 }
 
 #[test]
-fn garbage_is_an_error_where_go_dies() {
-    assert!(matches!(message_frames(&[&claim(1)[..], &[0xff]].concat(), 99), Err(Broken::Malformed(_))));
-    assert!(matches!(app_frames(&[&[2][..], &claim(1), &[0xff]].concat(), 99), Err(Broken::Malformed(_))));
+fn malformed_protobuf_returns_error() {
+    assert!(matches!(message_frames(&[&be_u64(1)[..], &[0xff]].concat(), 99), Err(CodecError::Malformed(_))));
+    assert!(matches!(app_frames(&[&[2][..], &be_u64(1), &[0xff]].concat(), 99), Err(CodecError::Malformed(_))));
     let mut bytes = BytesMut::new();
     AppEncoder::default().put(&mut bytes, &app(1, 1, 1, vec![], 1));
-    bytes.put_slice(&[&[1][..], &claim(1), &claim(1), &[0xff]].concat());
-    assert!(matches!(app_frames(&bytes, 99), Err(Broken::Malformed(_))));
+    bytes.put_slice(&[&[1][..], &be_u64(1), &be_u64(1), &[0xff]].concat());
+    assert!(matches!(app_frames(&bytes, 99), Err(CodecError::Malformed(_))));
 }
 
 #[test]
-fn indexes_at_the_end_of_the_numbers_do_not_overflow() {
+fn max_index_does_not_overflow() {
     let mut bytes = BytesMut::new();
     AppEncoder::default().put(&mut bytes, &app(1, 1, u64::MAX, vec![], 1));
     for _ in 0..2 {
-        bytes.put_slice(&[&[1][..], &claim(1), &claim(2), &[0x10, 1], &claim(7)].concat());
+        bytes.put_slice(&[&[1][..], &be_u64(1), &be_u64(2), &[0x10, 1], &be_u64(7)].concat());
     }
     assert_eq!(app_frames(&bytes, 5).map(|frames| frames.len()), Ok(3));
 }
@@ -247,8 +247,8 @@ fn any_entry() -> impl Strategy<Value = Entry> {
 fn any_app() -> impl Strategy<Value = Message> {
     let numbers = (1..4u64, 1..4u64, 0..9u64, any::<u64>());
     (numbers, proptest::collection::vec(any_entry(), 0..4), any::<bool>()).prop_map(
-        |((term, log_term, index, commit), mut entries, orderly)| {
-            if orderly {
+        |((term, log_term, index, commit), mut entries, is_contiguous)| {
+            if is_contiguous {
                 for (n, e) in (1..).zip(&mut entries) {
                     (e.term, e.index) = (term, index + n);
                 }
@@ -271,7 +271,7 @@ fn any_message() -> impl Strategy<Value = Message> {
 
 proptest! {
     #[test]
-    fn what_goes_over_a_message_stream_arrives(
+    fn message_stream_round_trips(
         messages in proptest::collection::vec(any_message(), 0..6),
         size in 1..200usize,
     ) {
@@ -282,7 +282,7 @@ proptest! {
     }
 
     #[test]
-    fn what_goes_over_a_msgapp_stream_arrives(
+    fn msgapp_stream_round_trips(
         messages in proptest::collection::vec(any_app(), 0..12),
         size in 1..200usize,
     ) {
@@ -298,18 +298,18 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_are_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300), size in 1..50usize) {
+    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300), size in 1..50usize) {
         drop(app_frames(&bytes, size));
         drop(message_frames(&bytes, size));
         // Repeat after a valid full message, when entry frames are accepted.
-        let mut behind = BytesMut::new();
-        AppEncoder::default().put(&mut behind, &app(1, 1, 1, vec![], 1));
-        behind.put_slice(&bytes);
-        drop(app_frames(&behind, size));
+        let mut prefixed = BytesMut::new();
+        AppEncoder::default().put(&mut prefixed, &app(1, 1, 1, vec![], 1));
+        prefixed.put_slice(&bytes);
+        drop(app_frames(&prefixed, size));
     }
 
     #[test]
-    fn chunks_do_not_matter(bytes in proptest::collection::vec(0..10u8, 0..120), size in 1..30usize) {
+    fn decoding_is_independent_of_chunk_size(bytes in proptest::collection::vec(0..10u8, 0..120), size in 1..30usize) {
         prop_assert_eq!(app_frames(&bytes, size), app_frames(&bytes, 1));
     }
 }

@@ -5,10 +5,10 @@
 use crate::cluster::faults::DATABASE;
 use crate::cluster::world::World;
 use crate::model::Model;
-use crate::verdict;
+use crate::verify;
 use bytes::Bytes;
 use disk::Crash;
-use server::corruption::{PeerHash, Verdict, compare_compaction, differing, suspect};
+use server::corruption::{PeerHash, HashComparison, compare_compaction, mismatched_peers, find_corrupt_member};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -19,14 +19,14 @@ const VALUE_BYTES_MIN: usize = 12;
 
 /// The revision and KV hashes of one member.
 #[derive(Clone, Copy, Debug)]
-pub struct Held {
+pub struct MemberHashes {
     pub revision: i64,
     pub hash: KvHash,
     /// The hash recorded by the member's latest compaction.
     pub compaction: Option<KvHash>,
 }
 
-fn told(hash: KvHash, revision: i64) -> PeerHash {
+fn peer_hash(hash: KvHash, revision: i64) -> PeerHash {
     PeerHash { hash: hash.hash, compact_revision: hash.compact_revision, revision }
 }
 
@@ -34,17 +34,17 @@ fn told(hash: KvHash, revision: i64) -> PeerHash {
 ///
 /// # Errors
 /// Fails if a healthy member is reported as corrupt, or the altered one is not.
-pub fn check(own: u64, held: &BTreeMap<u64, Held>, nth: usize) -> Result<(), String> {
-    let Held { revision, hash, compaction } = held[&own];
-    let others = || held.iter().filter(|(id, _)| **id != own);
-    let mut peers: BTreeMap<u64, PeerHash> = others().map(|(id, h)| (*id, told(h.hash, h.revision))).collect();
+pub fn check(own: u64, members: &BTreeMap<u64, MemberHashes>, nth: usize) -> Result<(), String> {
+    let MemberHashes { revision, hash, compaction } = members[&own];
+    let others = || members.iter().filter(|(id, _)| **id != own);
+    let mut peers: BTreeMap<u64, PeerHash> = others().map(|(id, h)| (*id, peer_hash(h.hash, h.revision))).collect();
     let suspects = |peers: &BTreeMap<u64, PeerHash>| {
-        let by_leader = suspect(own, hash, (hash, revision), peers).map(|(id, _)| id);
-        (by_leader, differing(hash, peers))
+        let by_leader = find_corrupt_member(own, hash, (hash, revision), peers).map(|(id, _)| id);
+        (by_leader, mismatched_peers(hash, peers))
     };
     let found = suspects(&peers);
     if found != (None, Vec::new()) {
-        return Err(format!("{own:x} wrongly reports {found:x?} as corrupt; hashes: {held:?}"));
+        return Err(format!("{own:x} wrongly reports {found:x?} as corrupt; hashes: {members:?}"));
     }
     let nth = nth % peers.len().max(1);
     let Some((wrong, peer)) = peers.iter_mut().nth(nth) else { return Ok(()) };
@@ -55,18 +55,18 @@ pub fn check(own: u64, held: &BTreeMap<u64, Held>, nth: usize) -> Result<(), Str
         return Err(format!("{own:x} reports {found:x?} as corrupt, expected only {wrong:x}: {peers:?}"));
     }
     let Some(compaction) = compaction else { return Ok(()) };
-    let of_compaction = |h: &Held| h.compaction.filter(|c| c.revision == compaction.revision);
+    let of_compaction = |h: &MemberHashes| h.compaction.filter(|c| c.revision == compaction.revision);
     let mut peers: BTreeMap<u64, Option<PeerHash>> =
-        others().map(|(id, h)| (*id, of_compaction(h).map(|c| told(c, h.revision)))).collect();
-    if let Verdict::Corrupt(found) = compare_compaction(own, compaction, &peers) {
-        return Err(format!("compaction hash check on {own:x} wrongly reports {found:x?} as corrupt: {held:?}"));
+        others().map(|(id, h)| (*id, of_compaction(h).map(|c| peer_hash(c, h.revision)))).collect();
+    if let HashComparison::Corrupt(found) = compare_compaction(own, compaction, &peers) {
+        return Err(format!("compaction hash check on {own:x} wrongly reports {found:x?} as corrupt: {members:?}"));
     }
     check_incomparable(own, compaction, peers.clone(), wrong)?;
-    let all_told = peers.values().all(Option::is_some) && peers.len() > 1;
+    let all_responded = peers.values().all(Option::is_some) && peers.len() > 1;
     if let Some(Some(peer)) = peers.get_mut(&wrong) {
         peer.hash ^= 1;
         let found = compare_compaction(own, compaction, &peers);
-        if all_told && found != Verdict::Corrupt(vec![wrong]) {
+        if all_responded && found != HashComparison::Corrupt(vec![wrong]) {
             return Err(format!("compaction hash check on {own:x} returned {found:x?}, expected {wrong:x}: {peers:?}"));
         }
     }
@@ -80,11 +80,11 @@ fn check_incomparable(
     mut peers: BTreeMap<u64, Option<PeerHash>>,
     other: u64,
 ) -> Result<(), String> {
-    let elsewhere = KvHash { hash: !compaction.hash, compact_revision: compaction.compact_revision - 1, ..compaction };
-    for answer in [None, Some(told(elsewhere, compaction.revision))] {
-        peers.insert(other, answer);
+    let incomparable = KvHash { hash: !compaction.hash, compact_revision: compaction.compact_revision - 1, ..compaction };
+    for response in [None, Some(peer_hash(incomparable, compaction.revision))] {
+        peers.insert(other, response);
         let found = compare_compaction(own, compaction, &peers);
-        if found != Verdict::Unknown {
+        if found != HashComparison::Unknown {
             return Err(format!("hash check on {own:x} returned {found:x?}, but {other:x} is not comparable: {peers:?}"));
         }
     }
@@ -96,31 +96,31 @@ impl World {
     ///
     /// # Errors
     /// Fails if any member, including the corrupted one, misses the mismatch.
-    pub(in crate::cluster) fn check_spoiled(&mut self) -> Result<(), String> {
-        let (which, first) = (self.rng.draw(), self.rng.draw());
-        let sound: Vec<u64> = self.nodes.values().filter(|node| !node.rotten).map(|node| node.id).collect();
-        if sound.len() < 2 {
+    pub(in crate::cluster) fn check_corrupted_db(&mut self) -> Result<(), String> {
+        let (which, first) = (self.rng.next_u64(), self.rng.next_u64());
+        let healthy: Vec<u64> = self.nodes.values().filter(|node| !node.corrupted).map(|node| node.id).collect();
+        if healthy.len() < 2 {
             return Ok(());
         }
-        let id = sound[(which % sound.len() as u64) as usize];
+        let id = healthy[(which % healthy.len() as u64) as usize];
         let model = self.history.newest().clone();
-        let Some(spoiled) = self.spoil(id, &model, first)? else { return Ok(()) };
-        let at = spoiled.revision();
+        let Some(corrupted) = self.corrupt_value(id, &model, first)? else { return Ok(()) };
+        let at = corrupted.revision();
         // At the compaction revision, HashKV returns the hash stored during compaction, which predates the corruption.
-        if at <= model.compacted || spoiled.compact_revision() != model.compacted {
+        if at <= model.compacted || corrupted.compact_revision() != model.compacted {
             return Ok(());
         }
         let hash = |applied: &Applied| applied.hash_kv(at, &|_| ()).map_err(|e| e.to_string());
-        let mut hashes = BTreeMap::from([(id, hash(&spoiled)?)]);
+        let mut hashes = BTreeMap::from([(id, hash(&corrupted)?)]);
         for other in self.nodes.keys().filter(|other| **other != id) {
             hashes.insert(*other, hash(&*self.visible(*other)?)?);
         }
-        self.report.spoiled += 1;
-        hashes.keys().try_for_each(|own| check_named(*own, id, &hashes))
+        self.report.corrupted_db_checks += 1;
+        hashes.keys().try_for_each(|own| check_identified(*own, id, &hashes))
     }
 
     /// Corrupts a value in the member's database file, restarts the member, and returns its state. Returns `None` if no value was found in the file, or only in free pages.
-    fn spoil(&mut self, id: u64, model: &Model, first: u64) -> Result<Option<Arc<Applied>>, String> {
+    fn corrupt_value(&mut self, id: u64, model: &Model, first: u64) -> Result<Option<Arc<Applied>>, String> {
         let now_us = self.queue.now_us();
         let node = self.nodes.get_mut(&id).expect("the node exists");
         node.process = None;
@@ -128,34 +128,34 @@ impl World {
         node.disk.reboot(Crash::Keep);
         let path = Path::new(DATABASE);
         let content = node.disk.read_whole(path).unwrap_or_default();
-        let values = model.everything().kvs.into_iter().map(|kv| kv.value);
+        let values = model.range_all().kvs.into_iter().map(|kv| kv.value);
         let mut values: Vec<Bytes> = values.filter(|value| value.len() >= VALUE_BYTES_MIN).collect();
         let from = (first % values.len().max(1) as u64) as usize;
         values.rotate_left(from);
-        let places = |value: &Bytes| -> Vec<usize> {
+        let offsets = |value: &Bytes| -> Vec<usize> {
             let starts = content.windows(value.len()).enumerate().filter(|(_, window)| window == value);
             starts.map(|(at, _)| at + value.len() - 1).collect()
         };
-        let Some(places) = values.iter().map(places).find(|places| !places.is_empty()) else { return Ok(None) };
-        for at in &places {
+        let Some(offsets) = values.iter().map(offsets).find(|offsets| !offsets.is_empty()) else { return Ok(None) };
+        for at in &offsets {
             node.disk.corrupt(path, *at as u64, 1);
         }
         node.boot(now_us, &mut self.rng, &self.plan).map_err(|e| format!("{id:x} failed to start: {e}"))?;
-        self.say(|| format!("{id:x}: corrupted a value at database file offsets {places:?}"));
-        let spoiled = self.visible(id)?;
-        Ok(verdict::compare(model, &spoiled).is_err().then_some(spoiled))
+        self.log_event(|| format!("{id:x}: corrupted a value at database file offsets {offsets:?}"));
+        let corrupted = self.visible(id)?;
+        Ok(verify::compare(model, &corrupted).is_err().then_some(corrupted))
     }
 }
 
 /// Checks that member `own` reports the right mismatches when only member `wrong` has different data.
-fn check_named(own: u64, wrong: u64, hashes: &BTreeMap<u64, KvHash>) -> Result<(), String> {
+fn check_identified(own: u64, wrong: u64, hashes: &BTreeMap<u64, KvHash>) -> Result<(), String> {
     let hash = hashes[&own];
     let others = hashes.iter().filter(|(id, _)| **id != own);
-    let peers: BTreeMap<u64, PeerHash> = others.map(|(id, hash)| (*id, told(*hash, hash.revision))).collect();
-    let named = if own == wrong { peers.keys().copied().collect() } else { vec![wrong] };
-    let by_leader = suspect(own, hash, (hash, hash.revision), &peers).map(|(id, _)| id);
-    let found = (by_leader, differing(hash, &peers));
-    match found == (named.first().copied(), named) {
+    let peers: BTreeMap<u64, PeerHash> = others.map(|(id, hash)| (*id, peer_hash(*hash, hash.revision))).collect();
+    let expected = if own == wrong { peers.keys().copied().collect() } else { vec![wrong] };
+    let by_leader = find_corrupt_member(own, hash, (hash, hash.revision), &peers).map(|(id, _)| id);
+    let found = (by_leader, mismatched_peers(hash, &peers));
+    match found == (expected.first().copied(), expected) {
         true => Ok(()),
         false => Err(format!("{wrong:x} is corrupted, but {own:x} reports {found:x?}: {hashes:x?}")),
     }

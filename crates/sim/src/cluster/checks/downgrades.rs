@@ -1,8 +1,8 @@
 //! Checks that downgrade validation is linearizable: it must not use a state older than one already seen by a client.
 
-use crate::cluster::clients::Asked;
+use crate::cluster::clients::PendingCall;
 use crate::cluster::world::World;
-use crate::verdict::Outcome;
+use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
 
 impl World {
@@ -10,18 +10,18 @@ impl World {
     pub(in crate::cluster) fn check_downgrade(
         &mut self,
         node: u64,
-        asked: &Asked,
+        pending: &PendingCall,
         r: &pb::DowngradeRequest,
         result: &Outcome,
     ) -> Result<bool, String> {
-        let states = asked.told.max(asked.from)..=self.visible(node)?.index();
+        let states = pending.observed_index.max(pending.applied_index)..=self.visible(node)?.index();
         let models: Vec<_> = states.filter_map(|index| self.history.model(index)).collect();
-        let verdicts: Vec<_> = models.iter().map(|model| model.check_downgrade(&r.version)).collect();
+        let expected: Vec<_> = models.iter().map(|model| model.check_downgrade(&r.version)).collect();
         let seen = result.as_ref().map(drop).map_err(api::Error::clone);
-        self.report.judged += 1;
-        match verdicts.contains(&seen) {
+        self.report.downgrade_checks += 1;
+        match expected.contains(&seen) {
             true => Ok(seen.is_err()),
-            false => Err(format!("downgrade validation should return one of {verdicts:?}")),
+            false => Err(format!("downgrade validation should return one of {expected:?}")),
         }
     }
 }

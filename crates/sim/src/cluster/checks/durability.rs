@@ -7,9 +7,9 @@ use disk::SimDisk;
 ///
 /// # Errors
 /// Fails if a failed sync left WAL data that never reached the disk.
-pub fn check_log(disk: &SimDisk) -> Result<(), String> {
+pub fn check_wal(disk: &SimDisk) -> Result<(), String> {
     let mut segments = disk.list().into_iter().filter(|path| path.extension().is_some_and(|ext| ext == "wal"));
-    segments.try_for_each(|path| match disk.stranded(&path) {
+    segments.try_for_each(|path| match disk.first_lost_write(&path) {
         Some(at) => Err(format!("byte {at} of {} is only in the page cache", path.display())),
         None => Ok(()),
     })
@@ -21,14 +21,14 @@ impl World {
         let term = self.history.at(index).map_or(0, |c| c.entry.term);
         // The WAL of a removed member is no longer available, so assume that it had the entry.
         let holds = |id: &&u64| match self.nodes.get(*id) {
-            Some(node) => node.shadow.holds(index, term),
+            Some(node) => node.shadow.is_durable(index, term),
             None => self.retired.contains(*id),
         };
-        let electorates = self.history.electorates(index, self.plan.members);
-        self.report.quorums += 1;
-        match electorates.iter().any(|voters| voters.iter().filter(holds).count() > voters.len() / 2) {
+        let voter_sets = self.history.voter_sets(index, self.plan.members);
+        self.report.quorum_checks += 1;
+        match voter_sets.iter().any(|voters| voters.iter().filter(holds).count() > voters.len() / 2) {
             true => Ok(()),
-            false => Err(format!("entry {index} is not durable on a majority of any voter set in {electorates:x?}")),
+            false => Err(format!("entry {index} is not durable on a majority of any voter set in {voter_sets:x?}")),
         }
     }
 }

@@ -21,7 +21,7 @@ pub fn check(applied: &Applied, history: &History) -> Result<KvHash, String> {
 ///
 /// # Errors
 /// Fails if the hash is not `expected`.
-pub fn check_old(applied: &Applied, revision: i64, expected: u32) -> Result<(), String> {
+pub fn check_at(applied: &Applied, revision: i64, expected: u32) -> Result<(), String> {
     let hash = applied.hash_kv(revision, &|_| ()).map_err(|e| e.to_string())?;
     compare(expected, revision, hash)
 }

@@ -9,7 +9,7 @@ pub fn check_order(before: u64, now: u64) -> Result<(), String> {
 
 impl World {
     /// Adds the entries that member `id` applied from index `first` to the history, checking that they match what other members applied.
-    pub(in crate::cluster) fn learn(&mut self, id: u64, first: u64) -> Result<(), String> {
+    pub(in crate::cluster) fn record_applied(&mut self, id: u64, first: u64) -> Result<(), String> {
         let now_us = self.queue.now_us();
         let (node, last) = (&self.nodes[&id], self.visible(id)?.index());
         if last > node.shadow.synced() {
@@ -18,9 +18,9 @@ impl World {
         for index in first..=last {
             match node.shadow.entry(index) {
                 Some(entry) => {
-                    if self.history.applied(entry).map_err(|e| format!("{id:x}: {e}"))? {
-                        self.clocks
-                            .follow(self.history.newest(), now_us)
+                    if self.history.record_applied(entry).map_err(|e| format!("{id:x}: {e}"))? {
+                        self.lease_checker
+                            .update(self.history.newest(), now_us)
                             .map_err(|e| format!("{e}, by {:?}", self.history.at(index).map(|c| &c.entry)))?;
                     }
                 }

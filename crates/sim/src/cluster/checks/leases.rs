@@ -1,6 +1,6 @@
 //! Checks that leases neither expire early nor outlive their TTL, and that a revocation caused by expiry is never forwarded to another member.
 
-use crate::cluster::world::WAITED_US;
+use crate::cluster::world::MAX_STEP_US;
 use crate::model::Model;
 use api::pb::etcdserverpb as pb;
 use api::raft::{EntryKind, Message, MessageType};
@@ -8,21 +8,21 @@ use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, Debug)]
-struct Clock {
+struct LeaseClock {
     grant: u64,
     ttl_ms: u64,
     /// Time at which the grant, or the last acknowledged renewal, was requested. The lease must last a full TTL from then.
-    asked_us: u64,
+    requested_us: u64,
     /// Latest time at which the lease may have been renewed.
     renewed_us: u64,
 }
 
 /// Tracks when each lease in the cluster may and must expire.
 #[derive(Clone, Debug, Default)]
-pub struct Clocks {
-    clocks: BTreeMap<i64, Clock>,
+pub struct LeaseChecker {
+    clocks: BTreeMap<i64, LeaseClock>,
     /// Time of the first grant request for each lease ID. The lease must last at least a TTL from then.
-    asked_us: BTreeMap<i64, u64>,
+    requested_us: BTreeMap<i64, u64>,
     /// Number of client revocations without a definite outcome, by lease ID. They may still take effect.
     revoking: BTreeMap<i64, u64>,
     /// Request IDs of revocations already forwarded to another member, which may forward them again.
@@ -34,23 +34,23 @@ pub struct Clocks {
     pub expired: u64,
 }
 
-impl Clocks {
-    pub fn new(drift_ppm: u64) -> Clocks {
-        Clocks { drift_ppm, ..Clocks::default() }
+impl LeaseChecker {
+    pub fn new(drift_ppm: u64) -> LeaseChecker {
+        LeaseChecker { drift_ppm, ..LeaseChecker::default() }
     }
 
     /// Records that a client requested a lease with this ID.
-    pub fn grant_asked(&mut self, id: i64, now_us: u64) {
-        self.asked_us.entry(id).or_insert(now_us);
+    pub fn grant_requested(&mut self, id: i64, now_us: u64) {
+        self.requested_us.entry(id).or_insert(now_us);
     }
 
     /// Records that a client requested a revocation, so the lease may now end before its TTL.
-    pub fn revocation_asked(&mut self, id: i64) {
+    pub fn revocation_requested(&mut self, id: i64) {
         *self.revoking.entry(id).or_default() += 1;
     }
 
     /// Records that a revocation succeeded or was rejected, so it cannot explain a later disappearance of the lease.
-    pub fn revocation_answered(&mut self, id: i64) {
+    pub fn revocation_completed(&mut self, id: i64) {
         *self.revoking.get_mut(&id).expect("the revocation was requested") -= 1;
     }
 
@@ -62,7 +62,7 @@ impl Clocks {
     ///
     /// # Errors
     /// Fails if no client requested a revocation. It would then be based on the clock of a former leader, which is unaware of later renewals.
-    pub fn sent(&mut self, message: &Message, is_asked: impl Fn(i64) -> bool) -> Result<u64, String> {
+    pub fn check_sent(&mut self, message: &Message, is_requested: impl Fn(i64) -> bool) -> Result<u64, String> {
         if message.kind != MessageType::MsgProp {
             return Ok(0);
         }
@@ -73,7 +73,7 @@ impl Clocks {
             if !self.forwarded.insert(request.header.map_or(0, |header| header.id)) {
                 continue;
             }
-            if !is_asked(id) {
+            if !is_requested(id) {
                 return Err(format!("{:x} sent {:x} an unrequested revocation of lease {id}", message.from, message.to));
             }
             revocations += 1;
@@ -85,13 +85,13 @@ impl Clocks {
     ///
     /// # Errors
     /// Fails if a lease expired too early.
-    pub fn follow(&mut self, model: &Model, now_us: u64) -> Result<(), String> {
+    pub fn update(&mut self, model: &Model, now_us: u64) -> Result<(), String> {
         for id in model.lease_ids() {
             let Some((ttl, grant)) = model.lease(id) else { continue };
             let ttl_ms = ttl as u64 * 1000;
             // The lessor starts the TTL during a step, but the simulator sees the grant only when that step ends.
-            let asked_us = self.asked_us.get(&id).copied().unwrap_or(now_us.saturating_sub(WAITED_US));
-            let new = Clock { grant, ttl_ms, asked_us, renewed_us: now_us };
+            let requested_us = self.requested_us.get(&id).copied().unwrap_or(now_us.saturating_sub(MAX_STEP_US));
+            let new = LeaseClock { grant, ttl_ms, requested_us, renewed_us: now_us };
             let clock = self.clocks.entry(id).or_insert(new);
             if clock.grant != grant {
                 *clock = new;
@@ -119,18 +119,18 @@ impl Clocks {
     }
 
     /// Returns the earliest simulation time at which the lease may expire.
-    fn earliest_us(&self, clock: &Clock) -> u64 {
-        let since = self.jumps.iter().rev().take_while(|(at_us, _)| *at_us >= clock.asked_us);
+    fn earliest_us(&self, clock: &LeaseClock) -> u64 {
+        let since = self.jumps.iter().rev().take_while(|(at_us, _)| *at_us >= clock.requested_us);
         let jumped_ms: u64 = since.map(|(_, by_ms)| by_ms).sum();
         // Allow for clock drift, clock jumps, and 1 ms of rounding.
         let early_us = clock.ttl_ms * self.drift_ppm / 1000 + 1000 + jumped_ms * 1000;
-        clock.asked_us + (clock.ttl_ms * 1000).saturating_sub(early_us)
+        clock.requested_us + (clock.ttl_ms * 1000).saturating_sub(early_us)
     }
 
     /// Records that the renewal requested at `requested_us` was acknowledged. Ignored if the lease ID now belongs to a different grant.
-    pub fn renewed(&mut self, id: i64, grant: u64, asked_us: u64, now_us: u64) {
+    pub fn renewed(&mut self, id: i64, grant: u64, requested_us: u64, now_us: u64) {
         if let Some(clock) = self.clocks.get_mut(&id).filter(|clock| clock.grant == grant) {
-            clock.asked_us = clock.asked_us.max(asked_us);
+            clock.requested_us = clock.requested_us.max(requested_us);
             clock.renewed_us = clock.renewed_us.max(now_us);
         }
     }
@@ -142,7 +142,7 @@ impl Clocks {
     /// Returns a lease that should have expired by now, given that the cluster has been free of faults since `quiet_us`.
     pub fn overdue(&self, quiet_us: u64, now_us: u64) -> Option<i64> {
         const GRACE_US: u64 = 5_000_000;
-        let end = |clock: &Clock| {
+        let end = |clock: &LeaseClock| {
             let from = clock.renewed_us.max(quiet_us);
             from + clock.ttl_ms * 1000 + clock.ttl_ms * self.drift_ppm / 500 + GRACE_US
         };

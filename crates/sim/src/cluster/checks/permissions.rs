@@ -3,11 +3,11 @@
 //! Every response is scanned for keys regardless of the request, so a leak is found even if the model also lacks the permission check.
 
 use crate::cluster::history::History;
-use crate::model::{Auth, Wish};
+use crate::model::{Auth, Access};
 use crate::ops;
 use bytes::Bytes;
 use pb::response_op::Response as Part;
-use server::{Request, Response, Who};
+use server::{Request, Response, Principal};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
@@ -24,19 +24,19 @@ impl Window<'_> {
     ///
     /// # Errors
     /// Fails if the request was admitted although no state in the window allows it.
-    pub fn at_door(&self, who: &Who, request: &Request, seen: Option<&api::Error>) -> Result<bool, String> {
+    pub fn check_admission(&self, principal: &Principal, request: &Request, seen: Option<&api::Error>) -> Result<bool, String> {
         let mut refusals = BTreeSet::new();
-        let mut open = false;
+        let mut allowed = false;
         for model in self.states.clone().filter_map(|index| self.history.model(index)) {
-            match model.door(who, request) {
-                Ok(()) => open = true,
+            match model.check_admission(principal, request) {
+                Ok(()) => allowed = true,
                 Err(e) if Some(&e) == seen => return Ok(true),
                 Err(e) => drop(refusals.insert(e.to_string())),
             }
         }
-        match open {
+        match allowed {
             true => Ok(false),
-            false => Err(format!("{who:?} was admitted, expected one of the errors {refusals:?}")),
+            false => Err(format!("{principal:?} was admitted, expected one of the errors {refusals:?}")),
         }
     }
 
@@ -44,8 +44,8 @@ impl Window<'_> {
     ///
     /// # Errors
     /// Fails if a key is not readable in any state of the window.
-    pub fn shown(&self, who: &Who, response: &Response) -> Result<(), String> {
-        let name = ops::name(who);
+    pub fn check_response(&self, principal: &Principal, response: &Response) -> Result<(), String> {
+        let name = ops::user_name(principal);
         let models: Vec<_> = self.states.clone().filter_map(|index| self.history.model(index)).collect();
         keys(response).into_iter().try_for_each(|key| match models.iter().any(|m| readable(&m.auth, name, &key)) {
             true => Ok(()),
@@ -59,14 +59,14 @@ fn leak(name: &str, key: &Bytes) -> String {
 }
 
 fn readable(auth: &Auth, name: &str, key: &Bytes) -> bool {
-    !auth.enabled || auth.may(name, key, &Bytes::new(), Wish::Read)
+    !auth.enabled || auth.is_permitted(name, key, &Bytes::new(), Access::Read)
 }
 
 /// Checks that user `name` may read `key`.
 ///
 /// # Errors
 /// Fails if auth is enabled and the user lacks read permission.
-pub fn shown_key(auth: &Auth, name: &str, key: &Bytes) -> Result<(), String> {
+pub fn check_key(auth: &Auth, name: &str, key: &Bytes) -> Result<(), String> {
     match readable(auth, name, key) {
         true => Ok(()),
         false => Err(leak(name, key)),
@@ -77,8 +77,8 @@ pub fn shown_key(auth: &Auth, name: &str, key: &Bytes) -> Result<(), String> {
 ///
 /// # Errors
 /// Fails if auth is enabled and the user lacks read permission for a key.
-pub fn shown(auth: &Auth, name: &str, response: &Response) -> Result<(), String> {
-    keys(response).iter().try_for_each(|key| shown_key(auth, name, key))
+pub fn check_response(auth: &Auth, name: &str, response: &Response) -> Result<(), String> {
+    keys(response).iter().try_for_each(|key| check_key(auth, name, key))
 }
 
 /// Returns all keys that `response` reveals.
@@ -111,7 +111,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn keys_are_found_wherever_an_answer_may_show_them() {
+    fn finds_keys_in_nested_responses() {
         let kv = |key: &'static str| KeyValue { key: key.into(), ..KeyValue::default() };
         let put = pb::PutResponse { prev_kv: Some(kv("put")), ..Default::default() };
         let delete = pb::DeleteRangeResponse { prev_kvs: vec![kv("deleted")], ..Default::default() };
@@ -124,10 +124,10 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_not_the_users_is_a_leak_where_authentication_is_on() {
+    fn unreadable_key_is_a_leak_only_with_auth_enabled() {
         let mut auth = Auth { users: BTreeMap::from([("alice".into(), Default::default())]), ..Auth::default() };
-        assert!(shown_key(&auth, "alice", &"k".into()).is_ok());
+        assert!(check_key(&auth, "alice", &"k".into()).is_ok());
         auth.enabled = true;
-        assert!(shown_key(&auth, "alice", &"k".into()).is_err());
+        assert!(check_key(&auth, "alice", &"k".into()).is_err());
     }
 }

@@ -2,14 +2,14 @@
 //!
 //! Messages must show at most one leader per term, one vote per member and term, and acknowledgments only for durable entries. Member state must show that a leader has all committed entries, that it commits by counting replicas only for its own term, and that only committed entries are applied. The `history` module checks that all members apply the same entries.
 
-use crate::cluster::shadow::Shadow;
+use crate::cluster::shadow_wal::ShadowWal;
 use api::raft::{Message, MessageType};
 use raft::{RawNode, Role};
 use std::collections::BTreeMap;
 
 /// Records the leader and votes of each term. It survives member crashes, so it detects votes forgotten in a restart.
 #[derive(Debug, Default)]
-pub struct Terms {
+pub struct RaftChecker {
     leaders: BTreeMap<u64, u64>,
     votes: BTreeMap<(u64, u64), u64>,
     /// Term and commit index of each current leader at its last check, by member ID.
@@ -18,36 +18,36 @@ pub struct Terms {
     decided: BTreeMap<u64, (u64, u64)>,
     /// Number of append acknowledgments checked for durability.
     pub acknowledgements: u64,
-    pub successions: u64,
+    pub completeness_checks: u64,
 }
 
-impl Terms {
+impl RaftChecker {
     /// Checks an outgoing message against the sender's current `term` and its `wal`.
     ///
     /// An acknowledgment for an older term may be sent after a newer leader's entries have replaced the acknowledged ones. That is safe: the newer leader was elected without those entries, so they can never reach a majority.
     ///
     /// # Errors
     /// Fails if the message violates a safety property.
-    pub fn sent(&mut self, message: &Message, term: u64, log: &Shadow) -> Result<(), String> {
+    pub fn check_sent(&mut self, message: &Message, term: u64, wal: &ShadowWal) -> Result<(), String> {
         self.acknowledgements += u64::from(message.kind == MessageType::MsgAppResp && !message.reject);
         match message.kind {
-            MessageType::MsgApp | MessageType::MsgHeartbeat | MessageType::MsgSnap => self.leads(message),
+            MessageType::MsgApp | MessageType::MsgHeartbeat | MessageType::MsgSnap => self.record_leader(message),
             MessageType::MsgVoteResp if !message.reject => {
-                let durable = log.synced_ballot();
+                let durable = wal.synced_ballot();
                 if durable.0 <= message.term && durable != (message.term, message.to) {
                     return Err(format!("{:x} sent a vote, but its durable vote is {durable:x?}: {message:?}", message.from));
                 }
-                self.vote(message.term, message.from, message.to)
+                self.record_vote(message.term, message.from, message.to)
             }
-            MessageType::MsgAppResp if !message.reject && log.synced_ballot().0 < message.term => {
-                Err(format!("{:x} acknowledged an append, but its durable term is only {}: {message:?}", message.from, log.synced_ballot().0))
+            MessageType::MsgAppResp if !message.reject && wal.synced_ballot().0 < message.term => {
+                Err(format!("{:x} acknowledged an append, but its durable term is only {}: {message:?}", message.from, wal.synced_ballot().0))
             }
-            MessageType::MsgAppResp if !message.reject && message.term == term && message.index > log.synced() => {
+            MessageType::MsgAppResp if !message.reject && message.term == term && message.index > wal.synced() => {
                 Err(format!(
                     "{:x} acknowledged entry {}, but its WAL is durable only up to {}: {message:?}",
                     message.from,
                     message.index,
-                    log.synced()
+                    wal.synced()
                 ))
             }
             _ => Ok(()),
@@ -58,7 +58,7 @@ impl Terms {
     ///
     /// # Errors
     /// Fails if the member applied an uncommitted entry, leads without a committed entry, or committed an entry of an earlier term by counting replicas. A later leader could overwrite such an entry (Raft paper, section 5.4.2).
-    pub fn stands(&mut self, id: u64, raft: &RawNode, applied: u64) -> Result<(), String> {
+    pub fn check_state(&mut self, id: u64, raft: &RawNode, applied: u64) -> Result<(), String> {
         let status = raft.basic_status();
         let (term, commit) = (status.hard_state.term, status.hard_state.commit);
         if commit < applied {
@@ -70,11 +70,11 @@ impl Terms {
         }
         let before = self.committed.insert(id, (term, commit)).filter(|(led, _)| *led == term);
         if before.is_none() {
-            self.succeeds(id, term, raft)?;
+            self.check_leader_completeness(id, term, raft)?;
         }
-        self.decided.extend(raft.term(commit).map(|of| (term, (commit, of))));
+        self.decided.extend(raft.term(commit).map(|entry_term| (term, (commit, entry_term))));
         let counted = before.filter(|(_, before)| *before < commit).and_then(|_| raft.term(commit));
-        match counted.is_none_or(|of| of == term) {
+        match counted.is_none_or(|entry_term| entry_term == term) {
             true => Ok(()),
             false => Err(format!("leader {id:x} of term {term} committed entry {commit} of older term {counted:?}")),
         }
@@ -91,29 +91,29 @@ impl Terms {
     }
 
     /// Checks the Leader Completeness property (Raft paper, figure 3). Compacted entries are covered by the state check instead.
-    fn succeeds(&mut self, id: u64, term: u64, raft: &RawNode) -> Result<(), String> {
-        let Some((index, of)) = self.decided.range(..term).map(|(_, entry)| *entry).max() else { return Ok(()) };
-        self.successions += 1;
-        match index <= raft.last_index() && raft.term(index).is_none_or(|own| own == of) {
+    fn check_leader_completeness(&mut self, id: u64, term: u64, raft: &RawNode) -> Result<(), String> {
+        let Some((index, entry_term)) = self.decided.range(..term).map(|(_, entry)| *entry).max() else { return Ok(()) };
+        self.completeness_checks += 1;
+        match index <= raft.last_index() && raft.term(index).is_none_or(|own| own == entry_term) {
             true => Ok(()),
-            false => Err(format!("leader {id:x} of term {term} lacks committed entry {index} of term {of}")),
+            false => Err(format!("leader {id:x} of term {term} lacks committed entry {index} of term {entry_term}")),
         }
     }
 
-    fn leads(&mut self, message: &Message) -> Result<(), String> {
+    fn record_leader(&mut self, message: &Message) -> Result<(), String> {
         let leader = *self.leaders.entry(message.term).or_insert(message.from);
         match leader == message.from {
             // A leader must have voted for itself.
-            true => self.vote(message.term, message.from, message.from),
+            true => self.record_vote(message.term, message.from, message.from),
             false => Err(format!("term {} has two leaders, {leader:x} and {:x}", message.term, message.from)),
         }
     }
 
-    fn vote(&mut self, term: u64, voter: u64, for_whom: u64) -> Result<(), String> {
-        let candidate = *self.votes.entry((term, voter)).or_insert(for_whom);
-        match candidate == for_whom {
+    fn record_vote(&mut self, term: u64, voter: u64, voted_for: u64) -> Result<(), String> {
+        let candidate = *self.votes.entry((term, voter)).or_insert(voted_for);
+        match candidate == voted_for {
             true => Ok(()),
-            false => Err(format!("{voter:x} votes twice in term {term}, for {candidate:x} and {for_whom:x}")),
+            false => Err(format!("{voter:x} votes twice in term {term}, for {candidate:x} and {voted_for:x}")),
         }
     }
 }

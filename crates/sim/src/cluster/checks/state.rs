@@ -2,7 +2,7 @@
 
 use super::conf_state;
 use crate::cluster::history::History;
-use crate::verdict;
+use crate::verify;
 use store::Applied;
 
 /// Checks a state published by a member.
@@ -12,10 +12,10 @@ use store::Applied;
 pub fn check(applied: &Applied, history: &mut History) -> Result<(), String> {
     let index = applied.index();
     let model = history.model(index).ok_or(format!("applied index {index} is beyond the recorded history"))?.clone();
-    verdict::compare(&model, applied).map_err(|e| format!("after entry {index}: {e}"))?;
+    verify::compare(&model, applied).map_err(|e| format!("after entry {index}: {e}"))?;
     let members = applied.members();
     conf_state::check(applied.conf_state(), &members).map_err(|e| format!("after entry {index}: {e}"))?;
-    if !model.members.are(&members) {
+    if !model.members.matches(&members) {
         return Err(format!("after entry {index}: members are {members:?}, the model has {:?}", model.members));
     }
     let version = applied.cluster_version();
@@ -27,5 +27,5 @@ pub fn check(applied: &Applied, history: &mut History) -> Result<(), String> {
             "after entry {index}: cluster version and downgrade are {seen:?}, the model has {expected:?}"
         ));
     }
-    history.agree(index, format!("{members:?}, cluster version {version:?}, downgrade {:?}", applied.downgrade()))
+    history.check_fingerprint(index, format!("{members:?}, cluster version {version:?}, downgrade {:?}", applied.downgrade()))
 }

@@ -1,13 +1,13 @@
 //! Checks that every acknowledged write matches a log entry proposed after the request, and that its response equals the model's result for that entry.
 
 use super::permissions;
-use crate::cluster::clients::Asked;
-use crate::cluster::history::Answered;
+use crate::cluster::clients::PendingCall;
+use crate::cluster::history::WriteAck;
 use crate::cluster::world::World;
-use crate::model::Claim;
+use crate::model::AuthInfo;
 use crate::ops::{self, Op};
-use crate::verdict::Outcome;
-use server::{Request, Who};
+use crate::verify::Outcome;
+use server::{Request, Principal};
 
 /// Returns whether `e` guarantees that the request was not and will not be proposed.
 pub fn is_refusal(e: &api::Error) -> bool {
@@ -34,57 +34,57 @@ impl World {
     pub(in crate::cluster) fn check_write(
         &mut self,
         node: u64,
-        asked: &Asked,
+        pending: &PendingCall,
         op: &Op,
         result: &Outcome,
     ) -> Result<(), String> {
         let visible = self.visible(node)?;
         if result.as_ref().is_err_and(|e| op.is_refused_with(e)) || result.as_ref().is_err_and(is_refusal) {
             self.report.refused += 1;
-            return self.history.refuse(op);
+            return self.history.record_refusal(op);
         }
         // When the WAL is out of space, even requests that the quota does not count are rejected.
         let over_quota =
-            (self.plan.quota > 0 && op.costs() || self.may_lack_room()) && *result == Err(api::Error::NoSpace);
+            (self.plan.quota > 0 && op.uses_quota() || self.disk_may_be_full()) && *result == Err(api::Error::NoSpace);
         self.report.refused_as_full += u64::from(over_quota && self.plan.quota == 0);
         if over_quota || result.as_ref().is_err_and(is_ambiguous) {
             self.report.ambiguous += 1;
             return Ok(());
         }
-        let range = asked.agreed + 1..=visible.index();
-        let claims = self.claims(asked, visible.index());
-        let answer = Answered { range, member: node, op: op.clone(), outcome: result.clone(), claims };
-        let found = self.history.claim(answer);
-        let index = found.ok_or_else(|| self.explain(asked, op, visible.index()))?;
-        self.check_told(asked, index, result)?;
-        self.told = self.told.max(index);
+        let range = pending.history_index + 1..=visible.index();
+        let auth_infos = self.possible_auth_infos(pending, visible.index());
+        let ack = WriteAck { range, member: node, op: op.clone(), outcome: result.clone(), auth_infos };
+        let found = self.history.match_ack(ack);
+        let index = found.ok_or_else(|| self.describe_mismatch(pending, op, visible.index()))?;
+        self.check_response_permissions(pending, index, result)?;
+        self.observed_index = self.observed_index.max(index);
         self.report.acknowledged += 1;
         self.check_quorum(index)
     }
 
     /// Returns the user and auth revision pairs that the log entry for this request may carry.
-    fn claims(&self, asked: &Asked, last: u64) -> Vec<Claim> {
+    fn possible_auth_infos(&self, pending: &PendingCall, last: u64) -> Vec<AuthInfo> {
         // A client that is logging in is not authenticated yet.
-        let who = if matches!(asked.request, Request::AssignToken(_)) { &Who::Stranger } else { &asked.who };
-        let models = (asked.from..=last).filter_map(|index| self.history.model(index));
-        let mut claims: Vec<Claim> = models.filter_map(|model| model.auth.claim(who).ok()).collect();
-        claims.dedup();
-        claims
+        let principal = if matches!(pending.request, Request::AssignToken(_)) { &Principal::Anonymous } else { &pending.principal };
+        let models = (pending.applied_index..=last).filter_map(|index| self.history.model(index));
+        let mut auth_infos: Vec<AuthInfo> = models.filter_map(|model| model.auth.auth_info(principal).ok()).collect();
+        auth_infos.dedup();
+        auth_infos
     }
 
-    fn explain(&self, asked: &Asked, op: &Op, last: u64) -> String {
-        let same = (asked.agreed + 1..=last).filter_map(|index| self.history.at(index));
+    fn describe_mismatch(&self, pending: &PendingCall, op: &Op, last: u64) -> String {
+        let same = (pending.history_index + 1..=last).filter_map(|index| self.history.at(index));
         let same: Vec<_> = same.filter(|c| c.op.as_ref() == Some(op)).collect();
-        format!("no entry in {}..={last} matches the response; entries with the same request: {same:?}", asked.agreed + 1)
+        format!("no entry in {}..={last} matches the response; entries with the same request: {same:?}", pending.history_index + 1)
     }
 
     /// Checks that the response to the write at `index` reveals only keys that the caller may read.
-    fn check_told(&mut self, asked: &Asked, index: u64, result: &Outcome) -> Result<(), String> {
+    fn check_response_permissions(&mut self, pending: &PendingCall, index: u64, result: &Outcome) -> Result<(), String> {
         let before = self.history.model(index - 1).ok_or("no model state precedes the entry")?;
-        let name = ops::name(&asked.who);
-        self.report.answered_users += u64::from(result.is_ok() && before.auth.enabled && name != "root");
+        let name = ops::user_name(&pending.principal);
+        self.report.non_root_responses += u64::from(result.is_ok() && before.auth.enabled && name != "root");
         match result {
-            Ok(response) => permissions::shown(&before.auth, name, response),
+            Ok(response) => permissions::check_response(&before.auth, name, response),
             Err(_) => Ok(()),
         }
     }

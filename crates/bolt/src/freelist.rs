@@ -1,0 +1,219 @@
+//! The freelist: pages that can be allocated, and pending pages that open views may still read.
+//!
+//! ```text
+//! Freelist ── begin ────► TxFreelist   the write transaction allocates and frees without a lock
+//!          ◄─ commit ────              pages that it freed become pending
+//!          ◄─ rollback ──              its allocations are undone
+//! ```
+//! There can be hundreds of thousands of extents, so they are moved instead of copied, and merged outside the database lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Runs of free pages, indexed by start for merging and by length for allocation. Adjacent extents are always merged.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Extents {
+    by_start: BTreeMap<u64, u64>,
+    by_len: BTreeSet<(u64, u64)>,
+}
+
+/// The extents freed by one transaction.
+#[derive(Debug, Default)]
+pub(crate) struct Freed {
+    extents: Vec<(u64, u64)>,
+    pages: u64,
+}
+
+/// The free pages of the last commit.
+#[derive(Debug, Default)]
+pub(crate) struct Freelist {
+    /// Allocatable extents. Empty while a write transaction owns them.
+    extents: Extents,
+    /// Pages that cannot be reused yet, keyed by the ID of the transaction that freed them.
+    pending: BTreeMap<u64, Freed>,
+    /// Total number of free and pending pages, including those that a write transaction currently owns.
+    pages: u64,
+}
+
+/// The free extents owned by the write transaction, with a record of the pages it allocated and freed.
+#[derive(Debug, Default)]
+pub(crate) struct TxFreelist {
+    extents: Extents,
+    allocated: Vec<(u64, u64)>,
+    freed: Freed,
+}
+
+impl Extents {
+    fn add(&mut self, mut start: u64, mut len: u64) {
+        if len == 0 {
+            return;
+        }
+        if let Some((&before, &n)) = self.by_start.range(..start).next_back()
+            && before + n == start
+        {
+            self.remove(before, n);
+            start = before;
+            len += n;
+        }
+        if let Some(&n) = self.by_start.get(&(start + len)) {
+            self.remove(start + len, n);
+            len += n;
+        }
+        self.by_start.insert(start, len);
+        self.by_len.insert((len, start));
+    }
+
+    fn remove(&mut self, start: u64, len: u64) {
+        self.by_start.remove(&start);
+        self.by_len.remove(&(len, start));
+    }
+
+    /// Allocates `n` pages from the smallest extent that fits, preferring the lowest page ID among equal sizes.
+    fn allocate(&mut self, n: u64) -> Option<u64> {
+        let &(len, start) = self.by_len.range((n, 0)..).next()?;
+        self.remove(start, len);
+        self.add(start + n, len - n);
+        Some(start)
+    }
+}
+
+impl Freed {
+    fn push(&mut self, start: u64, len: u64) {
+        // Merge consecutive extents, because a compaction frees thousands of pages in order, and releasing them individually takes milliseconds.
+        match self.extents.last_mut() {
+            Some((before, n)) if *before + *n == start => *n += len,
+            _ => self.extents.push((start, len)),
+        }
+        self.pages += len;
+    }
+}
+
+impl Freelist {
+    /// Returns the number of free and pending pages.
+    pub fn pages(&self) -> u64 {
+        self.pages
+    }
+
+    /// Returns the number of pending pages pinned by views at `txid` or older.
+    pub fn pinned(&self, txid: u64) -> u64 {
+        self.pending.range(txid + 1..).map(|(_, freed)| freed.pages).sum()
+    }
+
+    /// Adds an extent that can be reused immediately.
+    pub fn add(&mut self, start: u64, len: u64) {
+        self.extents.add(start, len);
+        self.pages += len;
+    }
+
+    /// Adds a pending extent that was freed by transaction `txid`.
+    pub fn add_pending(&mut self, txid: u64, start: u64, len: u64) {
+        self.pending.entry(txid).or_default().push(start, len);
+        self.pages += len;
+    }
+
+    /// Moves the free extents to a new write transaction. Also returns the pages freed by transactions up to `oldest`, for `TxFreelist::release`. No open view may be older than `oldest`.
+    pub fn begin(&mut self, oldest: u64) -> (TxFreelist, Vec<Freed>) {
+        let mut released = Vec::new();
+        while let Some(first) = self.pending.first_entry().filter(|first| *first.key() <= oldest) {
+            released.push(first.remove());
+        }
+        (TxFreelist { extents: std::mem::take(&mut self.extents), ..TxFreelist::default() }, released)
+    }
+
+    /// Applies the allocations and frees of transaction `txid`, which must be durable.
+    pub fn commit(&mut self, txid: u64, tx_free: TxFreelist) {
+        self.pages += tx_free.freed.pages;
+        self.pages -= tx_free.allocated.iter().map(|(_, len)| len).sum::<u64>();
+        self.extents = tx_free.extents;
+        let pending = self.pending.entry(txid).or_default();
+        // An entry for `txid` already exists only on the first commit, for the pages of a persisted freelist.
+        let before = std::mem::replace(pending, tx_free.freed);
+        before.extents.into_iter().for_each(|(start, len)| pending.push(start, len));
+    }
+
+    /// Restores the free extents of an aborted transaction, as returned by `TxFreelist::undo`.
+    pub fn rollback(&mut self, extents: Extents) {
+        self.extents = extents;
+    }
+}
+
+impl TxFreelist {
+    /// Makes pending pages allocatable. No view may still reference them.
+    pub fn release(&mut self, freed: Vec<Freed>) {
+        let extents = freed.into_iter().flat_map(|freed| freed.extents);
+        extents.for_each(|(start, len)| self.extents.add(start, len));
+    }
+
+    /// Allocates `n` contiguous pages and returns the ID of the first.
+    pub fn allocate(&mut self, n: u64) -> Option<u64> {
+        let start = self.extents.allocate(n)?;
+        self.allocated.push((start, n));
+        Some(start)
+    }
+
+    /// Frees pages that the previous commit still references. They become pending when this transaction commits.
+    pub fn free_later(&mut self, start: u64, len: u64) {
+        self.freed.push(start, len);
+    }
+
+    /// Reverts all allocations and returns the extents that the transaction started with.
+    pub fn undo(mut self) -> Extents {
+        self.allocated.into_iter().for_each(|(start, len)| self.extents.add(start, len));
+        self.extents
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn adjacent_extents_merge_and_allocation_is_best_fit() {
+        let mut free = Extents::default();
+        free.add(10, 2);
+        free.add(14, 2);
+        free.add(12, 2);
+        free.add(30, 3);
+        assert_eq!(free.allocate(3), Some(30));
+        assert_eq!(free.allocate(6), Some(10));
+        assert_eq!((free.allocate(1), free), (None, Extents::default()));
+    }
+
+    fn begin(free: &mut Freelist, oldest: u64) -> TxFreelist {
+        let (mut tx_free, released) = free.begin(oldest);
+        tx_free.release(released);
+        tx_free
+    }
+
+    #[test]
+    fn freed_pages_stay_pending_while_older_views_exist() {
+        let mut free = Freelist::default();
+        free.add_pending(5, 20, 1);
+        free.add_pending(6, 30, 2);
+        let mut tx_free = begin(&mut free, 4);
+        assert_eq!((tx_free.allocate(1), free.pages(), free.pinned(4), free.pinned(5)), (None, 3, 3, 2));
+        tx_free.free_later(40, 3);
+        free.commit(6, tx_free);
+        assert_eq!((free.pages(), free.pinned(4), free.pinned(5), free.pinned(6)), (6, 6, 5, 0));
+        let mut tx_free = begin(&mut free, 5);
+        assert_eq!((tx_free.allocate(1), tx_free.allocate(1)), (Some(20), None));
+        free.commit(7, tx_free);
+        let mut tx_free = begin(&mut free, 6);
+        assert_eq!((free.pages(), tx_free.allocate(3), tx_free.allocate(2)), (5, Some(40), Some(30)));
+    }
+
+    #[test]
+    fn rollback_restores_extents() {
+        let mut free = Freelist::default();
+        (0..50).for_each(|n| free.add(10 * n, 1 + n % 7));
+        let before = (free.pages(), begin(&mut free, 0).undo());
+        free.add_pending(1, 1000, 1);
+        (0..50).for_each(|n| free.add(10 * n, 1 + n % 7));
+        let mut tx_free = begin(&mut free, 0);
+        assert!((0..70).filter_map(|n| tx_free.allocate(1 + n % 4)).count() > 50);
+        tx_free.free_later(2000, 9);
+        let extents = tx_free.undo();
+        assert_eq!(extents, before.1);
+        free.rollback(extents);
+        assert_eq!((free.pinned(0), free.pages()), (1, 2 * before.0 + 1));
+    }
+}

@@ -1,0 +1,94 @@
+//! Reverse iteration over a bucket.
+
+use crate::Error;
+use crate::page::Page;
+use crate::view::{DEPTH_MAX, Root, View};
+use bytes::Bytes;
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// An iterator over a bucket's key-value pairs in descending key order. Pages are read lazily.
+#[derive(Debug)]
+pub struct RangeRev {
+    view: View,
+    root: Option<Root>,
+    start: Bound<Vec<u8>>,
+    end: Bound<Vec<u8>>,
+    /// Path from the root: each page with the number of its elements that remain to be visited.
+    stack: Vec<(Arc<Page>, usize)>,
+    failed: bool,
+}
+
+impl RangeRev {
+    pub(crate) fn new(view: View, root: Option<Root>, start: Bound<&[u8]>, end: Bound<&[u8]>) -> RangeRev {
+        let (start, end) = (start.map(<[u8]>::to_vec), end.map(<[u8]>::to_vec));
+        RangeRev { view, root, start, end, stack: Vec::new(), failed: false }
+    }
+
+    fn advance(&mut self) -> Result<Option<(Bytes, Bytes)>, Error> {
+        if let Some(root) = self.root.take() {
+            let page = self.view.load(&root)?;
+            self.descend(page, true)?;
+        }
+        loop {
+            let Some((page, remaining)) = self.stack.last_mut() else { return Ok(None) };
+            if *remaining == 0 {
+                self.stack.pop();
+                continue;
+            }
+            *remaining -= 1;
+            let (page, at) = (page.clone(), *remaining);
+            if !page.is_leaf() {
+                let child = self.view.page_for_scan(page.child(at))?;
+                self.descend(child, false)?;
+                continue;
+            }
+            let before = match &self.start {
+                Bound::Included(start) => page.key_slice(at) < start.as_slice(),
+                Bound::Excluded(start) => page.key_slice(at) <= start.as_slice(),
+                Bound::Unbounded => false,
+            };
+            if before {
+                self.stack.clear();
+                return Ok(None);
+            }
+            return Ok(Some((page.key(at), page.value(at))));
+        }
+    }
+
+    /// Pushes the path to the last pair under `page` onto the stack. The end bound applies only if `seek` is set, which is on the first descent.
+    fn descend(&mut self, mut page: Arc<Page>, seek: bool) -> Result<(), Error> {
+        loop {
+            if self.stack.len() >= DEPTH_MAX {
+                return Err(Error::corrupt(page.id, 0, "the tree is too deep and probably contains a cycle"));
+            }
+            let remaining = match (&self.end, seek) {
+                (Bound::Unbounded, _) | (_, false) => page.count(),
+                (Bound::Included(key) | Bound::Excluded(key), true) if !page.is_leaf() => page.child_index(key) + 1,
+                (Bound::Included(key), true) => page.search(key).map_or_else(|i| i, |i| i + 1),
+                (Bound::Excluded(key), true) => page.search(key).unwrap_or_else(|i| i),
+            };
+            if page.is_leaf() {
+                self.stack.push((page, remaining));
+                return Ok(());
+            }
+            // `Page::parse` guarantees that a branch has at least one element.
+            let child = self.view.page_for_scan(page.child(remaining - 1))?;
+            self.stack.push((page, remaining - 1));
+            page = child;
+        }
+    }
+}
+
+impl Iterator for RangeRev {
+    type Item = Result<(Bytes, Bytes), Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.failed {
+            return None;
+        }
+        let next = self.advance().transpose();
+        self.failed = matches!(next, Some(Err(_)));
+        next
+    }
+}

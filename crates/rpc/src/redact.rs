@@ -1,0 +1,57 @@
+//! Redacts passwords in command-line flags before they appear in logs or on debug pages.
+
+/// The placeholder for a redacted secret.
+const REDACTED: &str = "***";
+
+/// Returns the command-line arguments of this process, with secrets redacted.
+pub fn command_line() -> Vec<String> {
+    redact_args(std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()))
+}
+
+/// Returns a flag's value with any secret redacted. `flag` is the name without leading dashes.
+pub fn redact_flag_value(flag: &str, value: &str) -> String {
+    match value.split_once(':') {
+        _ if flag.contains("password") => REDACTED.to_owned(),
+        // The value has the form `name:password`.
+        Some((name, _)) if flag == "discovery-user" => format!("{name}:{REDACTED}"),
+        _ => value.to_owned(),
+    }
+}
+
+fn redact_args(args: impl Iterator<Item = String>) -> Vec<String> {
+    // The previous flag, if its value is the next argument.
+    let mut pending_flag: Option<String> = None;
+    let redact = |arg: String| {
+        if let Some(flag) = pending_flag.take() {
+            return redact_flag_value(&flag, &arg);
+        }
+        let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else { return arg };
+        match flag.split_once('=') {
+            Some((name, value)) => format!("{}{}", &arg[..arg.len() - value.len()], redact_flag_value(name, value)),
+            None => {
+                pending_flag = Some(flag.to_owned());
+                arg
+            }
+        }
+    };
+    args.map(redact).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_are_redacted() {
+        for (given, expected) in [
+            ("etcd --name m1 --discovery-password=secret", "etcd --name m1 --discovery-password=***"),
+            ("etcd -discovery-password secret -name m1", "etcd -discovery-password *** -name m1"),
+            ("etcd --discovery-user=bob:secret", "etcd --discovery-user=bob:***"),
+            ("etcd --discovery-user bob:secret --debug", "etcd --discovery-user bob:*** --debug"),
+            ("etcd --discovery-user=bob", "etcd --discovery-user=bob"),
+            ("etcd --listen-peer-urls=http://a:1", "etcd --listen-peer-urls=http://a:1"),
+        ] {
+            assert_eq!(redact_args(given.split(' ').map(str::to_owned)).join(" "), expected);
+        }
+    }
+}

@@ -1,0 +1,520 @@
+//! Encodes gRPC responses: one or more length-prefixed messages, followed by trailers with the call's status. A rejected call gets a trailers-only response.
+
+use crate::budget::{Claim, guarded};
+use crate::throttle::{Throttle, CHUNK_SIZE};
+use crate::cancellation::Cancellation;
+use crate::messages::PREFIX_LEN;
+use crate::metrics::calls::CallMetrics;
+use crate::responses::{self, Unsent};
+use bytes::{BufMut as _, Bytes};
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use http_body::{Frame, SizeHint};
+use prost::Message;
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use store::EncodedRange;
+use tokio_stream::Stream;
+use tonic::{Code, Status};
+
+/// Target size in bytes of a batch of stream messages. Messages that are ready at the same time are sent together.
+pub(crate) const BATCH_BYTES: usize = 32 << 10;
+
+/// Size in bytes above which a unary response is throttled in favor of other calls. It exceeds the default maximum value size.
+const THROTTLE_THRESHOLD: usize = 2 << 20;
+/// Maximum message size in bytes that grpc-go clients and servers accept.
+const MESSAGE_MAX: usize = i32::MAX as usize;
+
+const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+
+/// Builds the HTTP response for a call that has not failed so far. The final status follows in the trailers of `body`.
+pub(crate) fn ok_response(content_type: HeaderValue, gzip: bool, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    let mut headers = HeaderMap::with_capacity(2);
+    headers.insert(CONTENT_TYPE, content_type);
+    if gzip {
+        headers.insert(GRPC_ENCODING, HeaderValue::from_static("gzip"));
+    }
+    *response.headers_mut() = headers;
+    response
+}
+
+/// Builds a trailers-only response for a call that failed before producing a message.
+pub(crate) fn error_response(code: StatusCode, content_type: HeaderValue, status: &Status) -> Response<Body> {
+    let mut response = Response::new(Body::Empty);
+    *response.status_mut() = code;
+    let mut headers = HeaderMap::with_capacity(3);
+    headers.insert(CONTENT_TYPE, content_type);
+    add_status_headers(status, &mut headers);
+    *response.headers_mut() = headers;
+    response
+}
+
+/// Converts `response` to a trailers-only response, as grpc-go does for a stream that ends before its first message.
+pub(crate) fn trailers_only(mut response: Response<Body>, trailers: HeaderMap) -> Response<Body> {
+    response.headers_mut().remove(GRPC_ENCODING);
+    response.headers_mut().extend(trailers);
+    *response.body_mut() = Body::Empty;
+    response
+}
+
+fn trailers(status: &Status) -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(2);
+    add_status_headers(status, &mut trailers);
+    trailers
+}
+
+fn add_status_headers(status: &Status, fields: &mut HeaderMap) {
+    // This cannot fail: the status message is percent-encoded, and the status has no metadata.
+    let result = status.add_header(fields);
+    debug_assert!(result.is_ok(), "{status}");
+}
+
+fn ok_trailers() -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(1);
+    trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));
+    trailers
+}
+
+/// Encodes `message` with its gRPC length prefix.
+pub(crate) fn frame(message: &(impl Message + 'static), gzip: bool) -> Result<Bytes, Status> {
+    let mut out = Vec::new();
+    append(&mut out, message, gzip)?;
+    Ok(out.into())
+}
+
+/// Appends `message` and its length prefix to `out`. On error, `out` is unchanged. As in grpc-go, an empty message is never compressed.
+pub(crate) fn append(out: &mut Vec<u8>, message: &(impl Message + 'static), gzip: bool) -> Result<(), Status> {
+    let length = message.encoded_len();
+    if gzip && length > 0 {
+        let mut plain = Vec::with_capacity(length);
+        api::wire::encode(message, &mut plain);
+        return append_compressed(out, &plain);
+    }
+    let prefix = checked_len(length)?.to_be_bytes();
+    match out.is_empty() {
+        // Most buffers hold a single message, so do not over-allocate.
+        true => out.reserve_exact(PREFIX_LEN + length),
+        false => out.reserve(PREFIX_LEN + length),
+    }
+    out.put_u8(0);
+    out.put_slice(&prefix);
+    api::wire::encode(message, out);
+    Ok(())
+}
+
+/// Appends a length-prefixed message that consists of the already encoded `chunks`.
+pub(crate) fn append_chunks(out: &mut Vec<u8>, chunks: &[&[u8]], gzip: bool) -> Result<(), Status> {
+    let length: usize = chunks.iter().map(|chunk| chunk.len()).sum();
+    if gzip && length > 0 {
+        return append_compressed(out, &chunks.concat());
+    }
+    out.reserve(PREFIX_LEN + length);
+    append_partial(out, chunks, 0)
+}
+
+/// Appends the length prefix and the first `chunks` of an uncompressed message. The caller sends the remaining `rest` bytes.
+pub(crate) fn append_partial(out: &mut Vec<u8>, chunks: &[&[u8]], rest: usize) -> Result<(), Status> {
+    let length = checked_len(chunks.iter().map(|chunk| chunk.len()).sum::<usize>() + rest)?;
+    out.put_u8(0);
+    out.put_u32(length);
+    chunks.iter().for_each(|chunk| out.extend_from_slice(chunk));
+    Ok(())
+}
+
+fn append_compressed(out: &mut Vec<u8>, plain: &[u8]) -> Result<(), Status> {
+    let begin = out.len();
+    out.extend_from_slice(&[1, 0, 0, 0, 0]);
+    let compressed = crate::gzip::deflate(plain, out)
+        .map_err(|e| Status::internal(format!("grpc: error while compressing: {e}")))
+        .and_then(|()| checked_len(out.len() - begin - PREFIX_LEN));
+    match compressed {
+        Ok(length) => out[begin + 1..begin + PREFIX_LEN].copy_from_slice(&length.to_be_bytes()),
+        Err(_) => out.truncate(begin),
+    }
+    compressed.map(drop)
+}
+
+fn checked_len(length: usize) -> Result<u32, Status> {
+    if length > MESSAGE_MAX {
+        let text = format!("grpc: trying to send message larger than max ({length} vs. {MESSAGE_MAX})");
+        return Err(Status::resource_exhausted(text));
+    }
+    // The cast is lossless because `MESSAGE_MAX` fits in 32 bits.
+    Ok(length as u32)
+}
+
+/// The body of a gRPC or plain HTTP response.
+pub(crate) enum Body {
+    Empty,
+    /// A plain HTTP body, which has no trailers.
+    Text(Bytes),
+    /// A single length-prefixed message, or `None` once it is sent and only the trailers remain. [`Body::split_large`] converts a large one to `Chunked`.
+    Message(Option<Bytes>),
+    /// A single large length-prefixed message, sent as one body frame per chunk.
+    Chunked(Box<ChunkedMessage>),
+    Stream(Box<dyn StreamingBody>),
+}
+
+/// A large message that is being sent in chunks.
+pub(crate) struct ChunkedMessage {
+    /// Returns the next chunk of at most the given number of bytes, or an empty chunk at the end.
+    take: Box<dyn FnMut(usize) -> Bytes + Send>,
+    /// Total size of all chunks in bytes.
+    bytes: usize,
+    throttle: Option<Throttle>,
+}
+
+impl ChunkedMessage {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        let bytes = match &mut self.throttle {
+            Some(throttle) => ready!(throttle.poll_chunk_size(cx)),
+            None => CHUNK_SIZE,
+        };
+        Poll::Ready(Some((self.take)(bytes)).filter(|chunk| !chunk.is_empty()))
+    }
+}
+
+/// The body of a streaming response.
+pub(crate) trait StreamingBody: Send {
+    /// Completes when the response headers can be sent. Returns the trailers if the stream ended without a message.
+    ///
+    /// As in grpc-go, the headers wait for the first message or the end of the stream. If no response is pending, however, they are sent immediately.
+    fn poll_headers(&mut self, cx: &mut Context<'_>) -> Poll<Option<HeaderMap>>;
+
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>>;
+
+    fn is_finished(&self) -> bool;
+}
+
+impl Body {
+    /// Creates a body that sends `message`, followed by trailers with status OK.
+    pub fn encode(message: &(impl Message + 'static), gzip: bool) -> Result<Body, Status> {
+        frame(message, gzip).map(Body::message)
+    }
+
+    /// Creates a body that sends an already length-prefixed message, followed by trailers with status OK.
+    pub fn message(framed: Bytes) -> Body {
+        Body::Message(Some(framed))
+    }
+
+    fn chunked(take: impl FnMut(usize) -> Bytes + Send + 'static, bytes: usize) -> Body {
+        let throttle = (bytes > THROTTLE_THRESHOLD).then(Throttle::for_unary);
+        Body::Chunked(Box::new(ChunkedMessage { take: Box::new(take), bytes, throttle }))
+    }
+
+    /// Converts a message that is larger than one chunk to a chunked body.
+    pub fn split_large(&mut self) {
+        if let Body::Message(Some(framed)) = self
+            && framed.len() > CHUNK_SIZE
+        {
+            let (bytes, mut framed) = (framed.len(), std::mem::take(framed));
+            *self = Body::chunked(move |bytes| framed.split_to(bytes.min(framed.len())), bytes);
+        }
+    }
+
+    /// Keeps `unsent` until h2 has written or dropped every byte of this unary response.
+    pub fn track(self, unsent: Unsent) -> Body {
+        match self {
+            Body::Message(Some(framed)) => Body::message(guarded(framed, unsent)),
+            Body::Chunked(chunked) => {
+                let (unsent, mut take) = (Arc::new(unsent), chunked.take);
+                let take = Box::new(move |bytes| guarded(take(bytes), unsent.clone()));
+                Body::Chunked(Box::new(ChunkedMessage { take, ..*chunked }))
+            }
+            other => other,
+        }
+    }
+
+    /// Returns the size in bytes of a unary response message without its prefix, or 0 for other bodies.
+    pub fn message_bytes(&self) -> u64 {
+        let framed = match self {
+            Body::Message(Some(framed)) => framed.len(),
+            Body::Chunked(chunked) => chunked.bytes,
+            Body::Empty | Body::Text(_) | Body::Message(None) | Body::Stream(_) => 0,
+        };
+        framed.saturating_sub(PREFIX_LEN) as u64
+    }
+
+    /// Creates a body that sends a pre-encoded range response, followed by trailers with status OK.
+    pub fn from_encoded(mut message: EncodedRange, gzip: bool) -> Result<Body, Status> {
+        if gzip {
+            let mut out = Vec::new();
+            append_compressed(&mut out, &message.take(usize::MAX))?;
+            return Ok(Body::Message(Some(out.into())));
+        }
+        let mut prefix = Vec::with_capacity(PREFIX_LEN);
+        prefix.put_u8(0);
+        prefix.put_u32(checked_len(message.bytes_left())?);
+        let bytes = PREFIX_LEN + message.bytes_left();
+        let mut prefix = Some(prefix);
+        Ok(Body::chunked(move |bytes| prefix.take().unwrap_or_else(|| message.take(bytes)).into(), bytes))
+    }
+}
+
+impl http_body::Body for Body {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let this = self.get_mut();
+        let frame = match this {
+            Body::Stream(stream) => return stream.poll_frame(cx).map(|frame| frame.map(Ok)),
+            Body::Empty => return Poll::Ready(None),
+            Body::Text(text) => Frame::data(std::mem::take(text)),
+            Body::Message(message) => match message {
+                Some(_) => return Poll::Ready(message.take().map(|last| Ok(Frame::data(last)))),
+                None => Frame::trailers(ok_trailers()),
+            },
+            Body::Chunked(chunked) => match ready!(chunked.poll_next(cx)) {
+                Some(chunk) => return Poll::Ready(Some(Ok(Frame::data(chunk)))),
+                None => Frame::trailers(ok_trailers()),
+            },
+        };
+        *this = Body::Empty;
+        Poll::Ready(Some(Ok(frame)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Body::Empty => true,
+            Body::Text(_) | Body::Message(_) | Body::Chunked(..) => false,
+            Body::Stream(stream) => stream.is_finished(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Body::Empty => SizeHint::with_exact(0),
+            Body::Text(text) => SizeHint::with_exact(text.len() as u64),
+            Body::Message(_) | Body::Chunked(..) | Body::Stream(_) => SizeHint::default(),
+        }
+    }
+}
+
+/// Per-call settings and state that a streaming response takes over.
+pub(crate) struct StreamOptions {
+    pub gzip: bool,
+    /// The conditions that terminate the stream early, such as its deadline.
+    pub cancellation: Cancellation,
+    /// The memory budget claimed for the request, which the stream may retain until it ends.
+    pub claim: Claim,
+    pub call_metrics: Option<CallMetrics>,
+}
+
+/// A response body that encodes a stream of messages until the stream ends or is canceled.
+pub(crate) struct StreamEncoder<S, T> {
+    phase: Phase<S>,
+    append: Append<T>,
+    /// Encoded messages that have not been sent yet, such as those collected while waiting to send the headers.
+    data: Vec<u8>,
+    /// The tail of the last message in `data`, if it was too large to copy.
+    rest: Bytes,
+    /// Size in bytes of the previous batch. Used to preallocate the next batch when its first message arrives.
+    last_batch_len: usize,
+    /// The bytes currently being passed to the connection.
+    sending: Bytes,
+    /// Throttles messages that span several chunks. Unsynced watchers and RangeStream produce many of these in a row.
+    throttle: Throttle,
+    /// Returns whether the stream has a request in flight whose response is expected soon.
+    response_pending: fn(&S) -> bool,
+    has_responded: bool,
+    gzip: bool,
+    cancellation: Cancellation,
+    claim: Claim,
+    call_metrics: Option<CallMetrics>,
+}
+
+/// Appends a length-prefixed message to the buffer, compressed with gzip if the flag is set. Returns the tail of the message that was not copied and must be sent after the buffer.
+type Append<T> = fn(&T, &mut Vec<u8>, bool) -> Result<Bytes, Status>;
+
+enum Phase<S> {
+    Streaming(S),
+    /// The stream has ended with this status, but the trailers are not sent yet.
+    Ended(Status),
+    Finished,
+}
+
+impl<S, T> StreamEncoder<S, T>
+where
+    S: Stream<Item = Result<T, Status>> + Unpin + Send + 'static,
+    T: Message + 'static,
+{
+    pub fn body(messages: S, options: StreamOptions) -> Body {
+        StreamEncoder::with_pending_check(messages, |_| false, options)
+    }
+
+    /// Creates a streaming body that calls `response_pending` to check whether a response is expected soon.
+    pub fn with_pending_check(messages: S, response_pending: fn(&S) -> bool, options: StreamOptions) -> Body {
+        StreamEncoder::with_encoder(
+            messages,
+            |message, out, gzip| append(out, message, gzip).map(|()| Bytes::new()),
+            response_pending,
+            options,
+        )
+    }
+}
+
+impl<S, T> StreamEncoder<S, T>
+where
+    S: Stream<Item = Result<T, Status>> + Unpin + Send + 'static,
+    T: 'static,
+{
+    /// Creates a streaming body whose messages are encoded by the custom function `append`.
+    pub fn with_encoder(messages: S, append: Append<T>, response_pending: fn(&S) -> bool, options: StreamOptions) -> Body {
+        let StreamOptions { gzip, cancellation, claim, call_metrics } = options;
+        let phase = Phase::Streaming(messages);
+        Body::Stream(Box::new(StreamEncoder {
+            phase,
+            append,
+            data: Vec::new(),
+            rest: Bytes::new(),
+            last_batch_len: 0,
+            sending: Bytes::new(),
+            throttle: Throttle::for_stream(),
+            response_pending,
+            has_responded: false,
+            gzip,
+            cancellation,
+            claim,
+            call_metrics,
+        }))
+    }
+
+    /// Encodes the messages that are ready, or detects the end of the stream. Returns `NotReady` if there is neither.
+    fn advance(&mut self, cx: &mut Context<'_>) -> Result<(), NotReady> {
+        let Phase::Streaming(messages) = &mut self.phase else { return Ok(()) };
+        if let Poll::Ready(status) =
+            fill_batch(messages, self.append, (&mut self.data, &mut self.rest, self.last_batch_len), self.gzip, cx)
+        {
+            self.phase = Phase::Ended(status);
+            return Ok(());
+        }
+        if !self.data.is_empty() {
+            self.has_responded = true;
+            return Ok(());
+        }
+        let response_pending = (self.response_pending)(messages);
+        match self.cancellation.poll_stream(response_pending || !self.has_responded, cx) {
+            Poll::Ready(status) => self.phase = Phase::Ended(status),
+            Poll::Pending => return Err(NotReady { response_pending }),
+        }
+        Ok(())
+    }
+
+    /// Returns the trailers if the stream has ended, and records its status in the metrics.
+    fn trailers(&mut self) -> Option<HeaderMap> {
+        if let (Phase::Ended(status), Some(call_metrics)) = (&self.phase, &mut self.call_metrics) {
+            match status.code() {
+                Code::Ok => {
+                    call_metrics.trace_event(|| "OK".to_owned());
+                    call_metrics.end(Code::Ok);
+                }
+                _ => call_metrics.fail(status),
+            }
+        }
+        match std::mem::replace(&mut self.phase, Phase::Finished) {
+            Phase::Ended(status) if status.code() == Code::Ok => Some(ok_trailers()),
+            Phase::Ended(status) => Some(trailers(&status)),
+            Phase::Streaming(_) | Phase::Finished => None,
+        }
+    }
+}
+
+/// Indicates that a stream has no message ready, and whether a response is expected soon.
+struct NotReady {
+    response_pending: bool,
+}
+
+impl<S, T> StreamingBody for StreamEncoder<S, T>
+where
+    S: Stream<Item = Result<T, Status>> + Unpin + Send + 'static,
+    T: 'static,
+{
+    fn poll_headers(&mut self, cx: &mut Context<'_>) -> Poll<Option<HeaderMap>> {
+        match self.advance(cx) {
+            Err(NotReady { response_pending: true }) => Poll::Pending,
+            Ok(()) if self.data.is_empty() => Poll::Ready(self.trailers()),
+            Ok(()) | Err(NotReady { response_pending: false }) => Poll::Ready(None),
+        }
+    }
+
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
+        let mut chunk_len = CHUNK_SIZE;
+        if self.sending.is_empty() && self.data.is_empty() && !self.rest.is_empty() {
+            self.sending = std::mem::take(&mut self.rest);
+        }
+        if !self.sending.is_empty() {
+            chunk_len = ready!(self.throttle.poll_chunk_size(cx));
+        } else if self.data.is_empty() && self.advance(cx).is_err() {
+            return Poll::Pending;
+        }
+        if !self.data.is_empty() {
+            if let Some(call_metrics) = &self.call_metrics {
+                let (messages, bytes) = count_messages(&self.data);
+                call_metrics.sent(messages, bytes);
+            }
+            self.last_batch_len = self.data.len().min(BATCH_BYTES);
+            match responses::undelayed(self.claim.owner(), std::mem::take(&mut self.data).into()) {
+                Ok(data) => self.sending = data,
+                Err(status) => (self.phase, self.rest) = (Phase::Ended(status), Bytes::new()),
+            }
+        }
+        Poll::Ready(match self.sending.len() {
+            0 => self.trailers().map(Frame::trailers),
+            length => Some(Frame::data(self.sending.split_to(length.min(chunk_len)))),
+        })
+    }
+
+    fn is_finished(&self) -> bool {
+        matches!(self.phase, Phase::Finished)
+    }
+}
+
+/// Returns the number of length-prefixed messages in `framed`, and their total size in bytes without prefixes.
+fn count_messages(mut framed: &[u8]) -> (u64, u64) {
+    let (mut messages, mut bytes) = (0, 0);
+    while let Some(([_, length @ ..], rest)) = framed.split_first_chunk::<PREFIX_LEN>() {
+        let length = u32::from_be_bytes(*length) as usize;
+        (messages, bytes) = (messages + 1, bytes + length as u64);
+        framed = rest.get(length..).unwrap_or_default();
+    }
+    (messages, bytes)
+}
+
+/// Appends ready messages to `data` until it reaches [`BATCH_BYTES`]. Completes with the final status when the stream ends.
+fn fill_batch<S, T>(
+    messages: &mut S,
+    append: Append<T>,
+    (data, rest, last_batch_len): (&mut Vec<u8>, &mut Bytes, usize),
+    gzip: bool,
+    cx: &mut Context<'_>,
+) -> Poll<Status>
+where
+    S: Stream<Item = Result<T, Status>> + Unpin,
+{
+    while data.len() < BATCH_BYTES && rest.is_empty() {
+        match ready!(Pin::new(&mut *messages).poll_next(cx)) {
+            Some(Ok(message)) => {
+                data.reserve(last_batch_len.saturating_sub(data.len()));
+                match append(&message, data, gzip) {
+                    Ok(tail) => *rest = tail,
+                    Err(status) => return Poll::Ready(status),
+                }
+                // Compress one message per batch, because the output size does not bound the CPU time spent.
+                if gzip {
+                    return Poll::Pending;
+                }
+            }
+            Some(Err(status)) => return Poll::Ready(status),
+            None => return Poll::Ready(Status::ok("")),
+        }
+    }
+    Poll::Pending
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,511 @@
+//! Backend flushes, which write applied changes to the backend file on a background thread.
+//!
+//! Each stage is durable before the next begins: backend at index i → `HardState.commit` ≥ i → `.snap` file → WAL snapshot record → release of older WAL segments. The commit index is synced when the job is created, since i is applied and therefore committed.
+//!
+//! Client snapshots, defragmentation and compaction deletes all wait for a flush. Only one job runs at a time.
+
+use super::install::{Install, Installed};
+use super::{Member, Output};
+use crate::{Fatal, WalTask, Response};
+use api::pb::etcdserverpb as pb;
+use api::raft::{Snapshot, SnapshotMetadata};
+use wal::WalSnapshot;
+use wal::snap::Snapshotter;
+
+/// Unflushed changes that are mostly deletions trigger a flush at this multiple of [`super::Config::flush_bytes`].
+const DELETION_FLUSH_FACTOR: usize = 4;
+/// Interval between purges of WAL segments and `.snap` files that exceed their retention limits (etcd `purgeFileInterval`).
+pub const PURGE_INTERVAL_MS: u64 = 30_000;
+/// Disk space, in bytes, that a flush needs in addition to the changed records: branch pages, meta pages and a `.snap` file.
+const FLUSH_MARGIN_BYTES: u64 = 1 << 20;
+
+/// Delay before retrying a flush that failed because the disk is full.
+const DISK_FULL_RETRY_MS: u64 = 1000;
+
+/// Scheduling state of backend flushes, and the requests that wait for one.
+#[derive(Debug)]
+pub struct FlushState<T> {
+    pub(super) running: bool,
+    /// A job that is held back until the WAL has synced the commit index that its `.snap` file requires.
+    waiting: Option<Box<FlushJob>>,
+    /// Forces a flush and a `.snap` file, regardless of how many changes are unflushed.
+    pub(super) force_snapshot: bool,
+    /// Index of the last v2-format entry written by an etcd 3.5 member. Entries up to it are dropped from the raft log so that peers do not receive them.
+    pub(super) last_v2: u64,
+    pub(super) snapshots: Vec<T>,
+    pub(super) defragments: Vec<T>,
+    /// Index of the newest WAL snapshot record.
+    pub(super) snapshot_index: u64,
+    /// Index of the newest WAL snapshot record that is durable.
+    pub(super) durable_snapshot_index: u64,
+    snapshotter: Option<Snapshotter>,
+    pub(super) last_flush_ms: u64,
+    /// Index of the last entry covered by a finished or running flush.
+    frozen_index: u64,
+    /// When the allowance of [`super::Tuning::idle_flushes`] is full again, in milliseconds.
+    idle_refilled_ms: u64,
+    next_purge_ms: u64,
+    /// Whether the next flush job should purge old `.snap` files.
+    purge_due: bool,
+    serving_snapshots: Vec<T>,
+    serving_defragments: Vec<T>,
+    /// Earliest time to retry, if the last flush failed because the disk is full.
+    pub(super) retry_at_ms: Option<u64>,
+}
+
+impl<T> FlushState<T> {
+    pub fn new(snapshotter: Snapshotter, snapshot_index: u64, now_ms: u64) -> Self {
+        FlushState {
+            running: false,
+            waiting: None,
+            force_snapshot: false,
+            last_v2: 0,
+            snapshots: Vec::new(),
+            defragments: Vec::new(),
+            snapshot_index,
+            durable_snapshot_index: snapshot_index,
+            snapshotter: Some(snapshotter),
+            last_flush_ms: now_ms,
+            frozen_index: 0,
+            idle_refilled_ms: now_ms,
+            next_purge_ms: now_ms + PURGE_INTERVAL_MS,
+            purge_due: false,
+            serving_snapshots: Vec::new(),
+            serving_defragments: Vec::new(),
+            retry_at_ms: None,
+        }
+    }
+
+    pub fn drain(&mut self) -> Vec<T> {
+        let queues =
+            [&mut self.snapshots, &mut self.defragments, &mut self.serving_snapshots, &mut self.serving_defragments];
+        queues.into_iter().flat_map(std::mem::take).collect()
+    }
+}
+
+/// A job for the flush thread: a backend flush, a defragmentation or a database snapshot installation.
+#[derive(Debug)]
+pub struct FlushJob {
+    /// Index of the last entry in the backend once the job finishes.
+    index: u64,
+    flush: Option<store::Flush>,
+    snapshot: Option<Snapshot>,
+    snapshotter: Snapshotter,
+    defragment: Option<store::Defragment>,
+    install: Option<Install>,
+    purge: Option<Purge>,
+    low_priority: bool,
+}
+
+/// Arguments for [`Snapshotter::purge`]. Old `.snap` files are deleted in the flush job because the core thread must not block on the file system.
+#[derive(Debug)]
+struct Purge {
+    max: usize,
+    applied: u64,
+    recorded: u64,
+}
+
+/// The main purpose of a flush job. A defragmentation also flushes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobKind {
+    Flush,
+    Defragment,
+    Install,
+}
+
+/// The result of a [`FlushJob`].
+#[derive(Debug)]
+pub struct FlushDone {
+    /// The error, if nothing was written because the disk is full.
+    disk_full: Option<api::Error>,
+    flush: Option<store::Flush>,
+    snapshot: Option<SnapshotMetadata>,
+    /// Whether a `.snap` file could not be written because the disk is full, and must be retried.
+    force_snapshot: bool,
+    snapshotter: Snapshotter,
+    defragment: Option<store::Defragment>,
+    /// The result to return to the clients that requested defragmentation.
+    defragmented: Result<(), api::Error>,
+    installed: Option<Installed>,
+}
+
+impl FlushDone {
+    /// Returns whether the flush wrote nothing because the disk is full.
+    pub fn is_disk_full(&self) -> bool {
+        self.disk_full.is_some()
+    }
+}
+
+impl FlushJob {
+    /// Creates a job that only installs a database snapshot from the leader.
+    pub(super) fn install(install: Install, snapshotter: Snapshotter) -> FlushJob {
+        FlushJob { index: install.index(), install: Some(install), ..FlushJob::empty(snapshotter) }
+    }
+
+    fn empty(snapshotter: Snapshotter) -> FlushJob {
+        FlushJob {
+            index: 0,
+            flush: None,
+            snapshot: None,
+            snapshotter,
+            defragment: None,
+            install: None,
+            purge: None,
+            low_priority: false,
+        }
+    }
+
+    /// Returns the consistent index that is durable in the backend once the job finishes.
+    pub fn index(&self) -> u64 {
+        self.index
+    }
+
+    pub fn kind(&self) -> JobKind {
+        match (&self.install, &self.defragment) {
+            (Some(_), _) => JobKind::Install,
+            (None, Some(_)) => JobKind::Defragment,
+            (None, None) => JobKind::Flush,
+        }
+    }
+
+    /// Returns whether the job commits changes to the backend.
+    pub fn is_commit(&self) -> bool {
+        self.flush.is_some()
+    }
+
+    /// Returns whether the job is a low-priority compaction pass. Such a job gets half as many records and may take twice as long for each.
+    pub fn is_low_priority(&self) -> bool {
+        self.low_priority
+    }
+
+    /// Flushes the frozen changes, then writes a `.snap` file and defragments if requested. An install job installs the leader's database snapshot instead. `yield_hook` is called periodically so that the caller can throttle the work.
+    ///
+    /// # Errors
+    /// The disk failed, or the database snapshot does not match its raft snapshot.
+    pub fn run(self, yield_hook: store::YieldHook<'_>) -> Result<FlushDone, Fatal> {
+        let FlushJob { mut flush, snapshot, snapshotter, mut defragment, install, purge, .. } = self;
+        let disk_full = match flush.as_mut().map_or(Ok(()), |flush| flush.run(yield_hook)) {
+            Err(store::Error::Refused(e)) => Some(e),
+            written => written.map(|()| None)?,
+        };
+        if disk_full.is_some() {
+            defragment = None;
+        }
+        let saved = match &snapshot {
+            Some(snapshot) if disk_full.is_none() => save(&snapshotter, snapshot)?,
+            _ => false,
+        };
+        let force_snapshot = snapshot.is_some() && !saved;
+        let defragmented = match defragment.as_mut().map_or(Ok(()), |d| d.run(yield_hook)) {
+            Err(store::Error::Refused(e)) => Err(e),
+            outcome => Ok(outcome?),
+        };
+        let installed = install.map(Install::run).transpose()?;
+        if let Some(Purge { max, applied, recorded }) = purge
+            && let Err(e) = snapshotter.purge(max, applied, recorded)
+        {
+            tracing::warn!(error = %e, "failed to purge snap file");
+        }
+        let snapshot = snapshot.filter(|_| saved).map(|s| s.metadata);
+        Ok(FlushDone {
+            disk_full,
+            flush,
+            snapshot,
+            force_snapshot,
+            snapshotter,
+            defragment,
+            defragmented,
+            installed,
+        })
+    }
+}
+
+/// Writes a `.snap` file. Returns `false` if the disk is full, which only delays the release of WAL segments.
+fn save(snapshotter: &Snapshotter, snapshot: &Snapshot) -> Result<bool, Fatal> {
+    match snapshotter.save(snapshot) {
+        Err(e) if e.is_disk_full() => {
+            tracing::warn!(error = %e, "failed to save snap file because the disk is full; keeping old WAL segments");
+            Ok(false)
+        }
+        saved => Ok(saved.map(|()| true)?),
+    }
+}
+
+impl<T> Member<T> {
+    /// Starts a flush job if one is due and none is running.
+    ///
+    /// A single-member cluster first waits for queued WAL tasks, so that the flush includes the entries about to be applied. With peers the WAL may never be idle.
+    pub(super) fn maybe_start_flush(&mut self) {
+        let apply_imminent = self.is_single_member() && !self.wal_tasks.is_empty();
+        if self.flush.running || apply_imminent || !(self.is_flush_due() || self.take_idle_flush()) {
+            return;
+        }
+        let c = &self.flush;
+        let (paused, has_space) =
+            (c.retry_at_ms.is_some_and(|retry_at_ms| self.now_ms < retry_at_ms), self.has_space_for_flush());
+        self.backend_has_space = c.retry_at_ms.is_none() && has_space;
+        // Run a due compaction pass even when space is short, because it may delete the records that do not fit.
+        if paused || !(has_space || self.is_sweep_due()) {
+            // Purge old `.snap` files anyway, because that may free space.
+            if std::mem::take(&mut self.flush.purge_due) {
+                let purge = Some(self.purge());
+                self.start_job(|snapshotter| FlushJob { purge, ..FlushJob::empty(snapshotter) });
+            }
+            let path = self.files.layout.db.display();
+            let text = format!("not enough disk space to flush pending changes to database file {path}; free some space");
+            return self.fail_flush_waiters(&api::Error::Other(text.into()));
+        }
+        let index = self.applied.index();
+        let snapshot_due = index > c.snapshot_index && c.force_snapshot || self.exceeds_snapshot_count();
+        let low_priority = self.is_sweep_low_priority() && self.flush.defragments.is_empty();
+        let sweep = self.begin_sweep(low_priority);
+        let flush = self.store.freeze_and_sweep(sweep);
+        let defragment = match self.flush.defragments.is_empty() {
+            true => None,
+            false => Some(self.store.defragment()),
+        };
+        if defragment.is_some() {
+            self.log_defragment_started();
+        }
+        if snapshot_due {
+            self.log_snapshot_triggered();
+        }
+        let snapshot = snapshot_due.then(|| self.raft_snapshot());
+        let envelope = self.snapshots.has_requests().then(|| self.raft_snapshot());
+        self.snapshots.on_flush_started(envelope);
+        let c = &mut self.flush;
+        c.frozen_index = index;
+        c.force_snapshot = false;
+        c.serving_snapshots = std::mem::take(&mut c.snapshots);
+        c.serving_defragments = std::mem::take(&mut c.defragments);
+        let due = std::mem::take(&mut c.purge_due);
+        let purge = due.then(|| self.purge());
+        self.start_job(|snapshotter| FlushJob {
+            index,
+            flush,
+            snapshot,
+            snapshotter,
+            defragment,
+            install: None,
+            purge,
+            low_priority: low_priority && sweep.is_some(),
+        });
+    }
+
+    fn purge(&self) -> Purge {
+        let (applied, recorded) = (self.applied.index(), self.flush.durable_snapshot_index);
+        Purge { max: self.config.max_snapshots, applied, recorded }
+    }
+
+    /// Passes a job to the driver. A job that writes a `.snap` file first waits for a full WAL sync.
+    pub(super) fn start_job(&mut self, make: impl FnOnce(Snapshotter) -> FlushJob) {
+        let c = &mut self.flush;
+        assert!(!c.running, "jobs run one at a time");
+        c.running = true;
+        let job = Box::new(make(c.snapshotter.take().expect("the snapshotter is available while no job is running")));
+        match job.snapshot {
+            Some(_) => {
+                c.waiting = Some(job);
+                self.wal_tasks.push(WalTask::SyncAll);
+            }
+            None => self.out.push(Output::Flush(job)),
+        }
+    }
+
+    /// Handles a WAL sync: releases the flush job that waited for it, and notes a newly durable snapshot record.
+    pub(super) fn advance_flush_after_sync(&mut self, all_synced: bool, recorded: Option<u64>) {
+        let job = self.flush.waiting.take_if(|_| all_synced);
+        self.out.extend(job.map(Output::Flush));
+        if let Some(index) = recorded {
+            self.flush.durable_snapshot_index = index;
+            if !self.wal_has_space || !self.wal_has_next_segment {
+                self.wal_tasks.push(WalTask::Purge);
+            }
+            tracing::info!(snapshot_index = index, "saved snapshot to disk");
+        }
+    }
+
+    fn is_flush_due(&self) -> bool {
+        let c = &self.flush;
+        let clients = !c.snapshots.is_empty() || !c.defragments.is_empty();
+        let requested = c.force_snapshot || c.purge_due || clients || self.snapshots.has_requests();
+        let max = self.config.flush_bytes;
+        let full =
+            self.store.new_bytes() >= max || self.store.overlay_bytes() >= max.saturating_mul(DELETION_FLUSH_FACTOR);
+        let interval_elapsed = self.store.is_dirty() && self.now_ms >= c.last_flush_ms + self.config.flush_interval_ms;
+        let waiting = self.applied.index().saturating_sub(c.frozen_index);
+        let too_many_entries = self.store.is_dirty() && self.config.tuning.flush_entries.is_some_and(|n| waiting >= n);
+        requested || full || interval_elapsed || too_many_entries || self.exceeds_snapshot_count() || self.is_sweep_due()
+    }
+
+    /// Uses one of [`super::Tuning::idle_flushes`] if the member is idle and has unflushed changes. Returns whether it did.
+    fn take_idle_flush(&mut self) -> bool {
+        if !self.store.is_dirty() || self.applied.index() < self.raft.last_index() {
+            return false;
+        }
+        let interval_ms = self.config.flush_interval_ms;
+        let refilled_ms = self.flush.idle_refilled_ms.max(self.now_ms).saturating_add(interval_ms);
+        let allowed = refilled_ms - self.now_ms <= interval_ms.saturating_mul(self.config.tuning.idle_flushes);
+        if allowed {
+            self.flush.idle_refilled_ms = refilled_ms;
+        }
+        allowed
+    }
+
+    /// Whether more than `--snapshot-count` entries were applied since the last `.snap` file (etcd `shouldSnapshotToDisk`).
+    fn exceeds_snapshot_count(&self) -> bool {
+        self.applied.index().saturating_sub(self.flush.snapshot_index) > self.config.snapshot_count
+    }
+
+    /// Returns whether a flush may fit on the disk; `true` if the free space is unknown.
+    ///
+    /// A flush that cannot fit is not started. Its changes remain in the WAL and in memory, and requests that add data are rejected.
+    pub(super) fn has_space_for_flush(&self) -> bool {
+        let available = self.files.disk.available(&self.files.layout.snap).unwrap_or(u64::MAX);
+        let free_pages = self.store.size().abs_diff(self.store.size_in_use());
+        let bytes = self.store.new_bytes() as u64 + FLUSH_MARGIN_BYTES;
+        available.saturating_add(free_pages) >= bytes
+    }
+
+    /// Returns whether both the WAL and the backend have disk space for new data.
+    pub(super) fn has_space(&self) -> bool {
+        self.wal_has_space && self.backend_has_space
+    }
+
+    /// Builds the contents of a `.snap` file: the membership as of the last applied entry.
+    fn raft_snapshot(&self) -> Snapshot {
+        Snapshot {
+            data: store::v2_snapshot_json(&self.applied).into(),
+            metadata: SnapshotMetadata {
+                conf_state: self.applied.conf_state().clone(),
+                index: self.applied.index(),
+                term: self.applied.term(),
+            },
+        }
+    }
+
+    /// Handles the result of a finished flush job.
+    pub fn on_flush_done(&mut self, now_ms: u64, done: FlushDone) -> Result<(), Fatal> {
+        self.now_ms = self.now_ms.max(now_ms);
+        self.finished_job = Some(Box::new(done));
+        // Defer the result while an entry is partially applied, because the store must not change underneath it.
+        if self.store.has_partial_apply() { Ok(()) } else { self.complete_job() }
+    }
+
+    pub(super) fn complete_job(&mut self) -> Result<(), Fatal> {
+        let Some(done) = self.finished_job.take() else { return Ok(()) };
+        self.flush.force_snapshot |= done.force_snapshot;
+        let compacted = done.flush.as_ref().and_then(|c| c.swept()).and_then(|swept| self.end_sweep(swept));
+        match (done.flush, &done.disk_full) {
+            (Some(flush), Some(e)) => self.abort_flush(flush, e),
+            (Some(flush), None) => {
+                self.store.finish_flush(flush)?;
+                (self.flush.retry_at_ms, self.backend_has_space) = (None, true);
+            }
+            (None, _) => {}
+        }
+        if let Some(defragment) = done.defragment {
+            self.store.finish_defragment(defragment)?;
+            if done.defragmented.is_ok() {
+                self.log_defragment_finished();
+            }
+        }
+        if let Some(snapshot) = done.snapshot {
+            self.record_snapshot(snapshot);
+        }
+        let c = &mut self.flush;
+        c.running = false;
+        c.last_flush_ms = self.now_ms;
+        c.snapshotter = Some(done.snapshotter);
+        let snapshots = std::mem::take(&mut c.serving_snapshots);
+        let defragments = std::mem::take(&mut c.serving_defragments);
+        self.publish();
+        self.send_snapshots();
+        self.out.extend(snapshots.into_iter().map(|responder| Output::Snapshot { responder }));
+        for responder in defragments {
+            let outcome = done.defragmented.clone();
+            match &outcome {
+                Ok(()) => tracing::info!("finished defragment"),
+                Err(error) => tracing::warn!(%error, "failed to defragment"),
+            }
+            self.reply(responder, outcome.map(|()| Response::Defragment(pb::DefragmentResponse::default())));
+        }
+        match done.installed {
+            Some(installed) => self.finish_install(installed),
+            None => self.process_deferred_syncs(),
+        }
+        self.complete_physical_compactions(compacted);
+        Ok(())
+    }
+
+    /// Rolls back a flush that failed because the disk is full, and fails the client requests that waited for it.
+    fn abort_flush(&mut self, flush: store::Flush, e: &api::Error) {
+        tracing::warn!(path = %self.files.layout.db.display(), error = %e, "failed to commit the backend; changes remain in the WAL and in memory");
+        self.store.abort_flush(flush);
+        self.snapshots.on_flush_aborted();
+        self.snapshots.drop_stale_requests(self.leader_term);
+        self.compaction.on_flush_aborted(self.now_ms + DISK_FULL_RETRY_MS);
+        let c = &mut self.flush;
+        c.snapshots.append(&mut c.serving_snapshots);
+        c.defragments.append(&mut c.serving_defragments);
+        c.retry_at_ms = Some(self.now_ms + DISK_FULL_RETRY_MS);
+        self.backend_has_space = false;
+        self.fail_flush_waiters(e);
+    }
+
+    /// Fails all waiting Snapshot and Defragment requests with `e`.
+    fn fail_flush_waiters(&mut self, e: &api::Error) {
+        let c = &mut self.flush;
+        if !c.defragments.is_empty() {
+            tracing::warn!(error = %e, "failed to defragment");
+        }
+        let waiting: Vec<T> = c.snapshots.drain(..).chain(c.defragments.drain(..)).collect();
+        waiting.into_iter().for_each(|responder| self.reply(responder, Err(e.clone())));
+    }
+
+    /// Returns whether a defragmentation is queued or running.
+    pub fn is_defragmenting(&self) -> bool {
+        !self.flush.defragments.is_empty() || !self.flush.serving_defragments.is_empty()
+    }
+
+    /// Returns whether a flush job is in progress.
+    pub fn is_flushing(&self) -> bool {
+        self.flush.running
+    }
+
+    /// Flushes all remaining changes at shutdown. As with Go etcd, offline tools that read only the backend then see the complete state. No flush job may be running.
+    pub(super) fn final_flush(&mut self) -> Result<(), Fatal> {
+        self.finish_partial_apply()?;
+        if !self.has_space_for_flush() {
+            tracing::warn!(
+                path = %self.files.layout.db.display(),
+                "disk is full; skipped the final backend commit, the next start replays the WAL"
+            );
+            return Ok(());
+        }
+        let Some(mut flush) = self.store.freeze() else { return Ok(()) };
+        match flush.run(&|_| ()) {
+            Err(store::Error::Refused(e)) => self.abort_flush(flush, &e),
+            written => {
+                written?;
+                self.store.finish_flush(flush)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn record_snapshot(&mut self, snapshot: SnapshotMetadata) {
+        let (index, term) = (snapshot.index, snapshot.term);
+        self.flush.snapshot_index = index;
+        let record = WalSnapshot { index, term, conf_state: Some(snapshot.conf_state) };
+        self.wal_tasks.push(WalTask::Snapshot(record));
+    }
+
+    pub(super) fn tick_purge(&mut self) {
+        if self.now_ms >= self.flush.next_purge_ms {
+            self.flush.next_purge_ms = self.now_ms + PURGE_INTERVAL_MS;
+            self.flush.purge_due = true;
+            self.wal_tasks.push(WalTask::Purge);
+        }
+    }
+}

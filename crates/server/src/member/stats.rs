@@ -1,0 +1,58 @@
+//! Counters and gauges for metrics and for the driver. They do not affect the member's behavior.
+
+use super::Member;
+use std::collections::BTreeMap;
+use store::Counts;
+
+/// Event counters that the member maintains for metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// Number of leases that expired while this member was the leader.
+    pub leases_expired: u64,
+    /// Number of lease renewals that this member granted as the leader.
+    pub leases_renewed: u64,
+    /// Number of ReadIndex requests that were slow or had to be retried.
+    pub slow_reads: u64,
+    /// Number of linearizable reads that timed out waiting for their read index.
+    pub reads_failed: u64,
+    /// Number of client proposals that were dropped or timed out.
+    pub proposals_failed: u64,
+    /// Number of learners promoted while this member was the leader.
+    pub promoted: u64,
+}
+
+/// Point-in-time statistics of a member.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberStats<'a> {
+    /// Operation counts since the store was opened.
+    pub counts: &'a Counts,
+    pub counters: Counters,
+    /// Number of failed learner promotions while this member was the leader, by reason.
+    pub promote_failures: &'a BTreeMap<String, u64>,
+    /// Size of the backend file in bytes.
+    pub db_size: i64,
+    /// Size of the backend pages in use, in bytes.
+    pub db_in_use: i64,
+    /// Number of pending proposals.
+    pub pending: usize,
+    /// Memory used by changes that wait for the next backend flush, in bytes.
+    pub overlay_bytes: usize,
+    /// Memory used by the changes that the running flush is writing, in bytes.
+    pub frozen_bytes: usize,
+}
+
+impl<T> Member<T> {
+    /// Returns the member's current statistics.
+    pub fn stats(&self) -> MemberStats<'_> {
+        MemberStats {
+            counts: self.store.counts(),
+            counters: self.counters,
+            promote_failures: &self.membership.promote_failures,
+            db_size: self.store.size(),
+            db_in_use: self.store.size_in_use(),
+            pending: self.pending.len(),
+            overlay_bytes: self.store.overlay_bytes(),
+            frozen_bytes: self.store.unflushed_bytes() - self.store.overlay_bytes(),
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! Persists raft entries and hard state in the WAL, then releases the raft messages that had to wait for them.
+//!
+//! ```text
+//! Member ── WalTask, in order ──► WalWriter ── execute, execute, sync ──► WalSynced ──► Member
+//! ```
+//!
+//! Invariant: a response is released only after everything buffered before it is synced. All appends queued between two syncs share one `fdatasync` (group commit). A failed write or sync is fatal and poisons the WAL.
+
+use crate::Fatal;
+use api::raft::{Entry, HardState, Message, Snapshot, SnapshotMetadata};
+use wal::snap::Snapshotter;
+use wal::{Wal, WalError, WalSnapshot};
+
+/// If the next WAL segment cannot be allocated, the last 1/N of the current one is reserved for requests that free space, such as deletes, lease revocations and compactions.
+const CLEANUP_RESERVE_DIVISOR: u64 = 4;
+/// On a full disk, the last 1/N of a WAL segment is reserved for writes that the member cannot reject: its votes and internal proposals.
+const INTERNAL_RESERVE_DIVISOR: u64 = 8;
+
+/// Free disk space, in bytes, below which the free space is queried again after every WAL sync.
+const LOW_SPACE_BYTES: u64 = 4 << 30;
+
+/// A task for the WAL writer.
+#[derive(Debug)]
+pub enum WalTask {
+    /// Persists a `MsgStorageAppend`: the leader's raft snapshot if any, entries, and the hard state if its term is not 0. The attached responses are released after the sync.
+    Append(Message),
+    /// Syncs the WAL, including the commit index. Required before writing a `.snap` file at that index.
+    SyncAll,
+    /// Records a durable `.snap` file in the WAL and releases the older segments.
+    Snapshot(WalSnapshot),
+    /// Deletes released WAL segments and preallocates the next one, off the hot path.
+    Purge,
+    /// Checks whether the disk has free space again.
+    CheckSpace,
+}
+
+/// The combined result of the WAL tasks that one sync covered.
+#[derive(Debug, Default)]
+pub struct WalSynced {
+    /// Raft responses, to peers and to this node, that may be delivered now that the data is durable.
+    pub msgs_after_append: Vec<Message>,
+    /// Whether a `WalTask::SyncAll` completed, making all earlier writes durable.
+    pub all_synced: bool,
+    /// Index of the newest local raft snapshot that was recorded in the WAL.
+    pub recorded_snapshot: Option<u64>,
+    /// A raft snapshot from the leader that is now durable in the WAL. Its database must be installed before the local raft node processes `msgs_after_append`.
+    pub received_snapshot: Option<SnapshotMetadata>,
+    /// Whether the WAL has space for more data. False if the disk is full and the current segment is nearly full, because an append that needs a new segment would be fatal.
+    pub has_space: bool,
+    /// Whether the last attempt to preallocate the next WAL segment succeeded.
+    pub has_next_segment: bool,
+    /// Number of entry bytes that are guaranteed to fit in the WAL.
+    pub free_bytes: u64,
+    /// Size of the appended entries in bytes, as estimated by `max_encoded_size`.
+    pub appended_bytes: u64,
+}
+
+/// Returns an upper bound on the bytes that `entries` occupy in the WAL.
+pub fn max_encoded_size(entries: &[Entry]) -> u64 {
+    entries.iter().map(|entry| (entry.data.len() + wal::RECORD_OVERHEAD_BYTES) as u64).sum()
+}
+
+/// Owns the open WAL and executes `WalTask`s on it.
+pub struct WalWriter {
+    wal: Wal,
+    hard_state: HardState,
+    unsynced: bool,
+    /// Maximum number of WAL segments to retain; 0 is unlimited.
+    max_wals: usize,
+    snapshotter: Snapshotter,
+    /// Index of the newest raft snapshot recorded since the WAL was opened.
+    newest_snapshot: u64,
+    /// Free disk space at the last query, in bytes.
+    available: u64,
+    appended_since_check: u64,
+    /// Whether preallocating the next WAL segment failed.
+    preallocation_failed: bool,
+    result: WalSynced,
+}
+
+impl WalWriter {
+    /// Creates a WAL writer. `hard_state` is the last hard state stored in `wal`.
+    pub fn new(wal: Wal, hard_state: HardState, max_wals: usize, snapshotter: Snapshotter) -> WalWriter {
+        WalWriter {
+            wal,
+            hard_state,
+            unsynced: false,
+            max_wals,
+            snapshotter,
+            newest_snapshot: 0,
+            available: 0,
+            appended_since_check: 0,
+            preallocation_failed: false,
+            result: WalSynced::default(),
+        }
+    }
+
+    /// Executes a task. Appended data is not durable until `sync` is called.
+    ///
+    /// # Errors
+    /// The disk failed.
+    ///
+    /// # Panics
+    /// If the task records a raft snapshot beyond the commit index, because WAL readers would ignore that record.
+    pub fn execute(&mut self, task: WalTask) -> Result<(), Fatal> {
+        match task {
+            WalTask::Append(message) => self.append(message),
+            WalTask::SyncAll => self.sync_all(),
+            WalTask::Snapshot(snapshot) => self.record_snapshot(&snapshot),
+            WalTask::Purge => self.purge_and_preallocate(),
+            WalTask::CheckSpace => Ok(()),
+        }
+    }
+
+    fn append(&mut self, message: Message) -> Result<(), Fatal> {
+        let state = match message.term {
+            0 => HardState::default(),
+            term => HardState { term, vote: message.vote, commit: message.commit },
+        };
+        if let Some(snapshot) = message.snapshot {
+            self.save_received_snapshot(snapshot)?;
+        }
+        self.store(state, &message.entries)?;
+        self.result.appended_bytes += max_encoded_size(&message.entries);
+        self.result.msgs_after_append.extend(message.responses);
+        Ok(())
+    }
+
+    /// Persists a raft snapshot received from the leader.
+    ///
+    /// As in Go etcd, the order is the `.snap` file, the WAL record, then the hard state that commits it. Readers ignore a record beyond the commit index, so a crash in between has no effect.
+    fn save_received_snapshot(&mut self, snapshot: Snapshot) -> Result<(), Fatal> {
+        failpoint::point!("raftBeforeSaveSnap");
+        self.snapshotter.save(&snapshot)?;
+        let metadata = snapshot.metadata;
+        let (index, term) = (metadata.index, metadata.term);
+        self.wal.save_snapshot(&WalSnapshot { index, term, conf_state: Some(metadata.conf_state.clone()) })?;
+        failpoint::point!("raftAfterSaveSnap");
+        self.unsynced = true;
+        self.newest_snapshot = index;
+        self.result.received_snapshot = Some(metadata);
+        Ok(())
+    }
+
+    /// Buffers entries and a hard state in the WAL. An empty hard state means unchanged.
+    fn store(&mut self, state: HardState, entries: &[Entry]) -> Result<(), Fatal> {
+        let changed = !state.is_empty() && state != self.hard_state;
+        if !changed && entries.is_empty() {
+            return Ok(());
+        }
+        self.wal.append(if changed { &state } else { &HardState { term: 0, vote: 0, commit: 0 } }, entries)?;
+        // A change of only the commit index needs no sync, because it can be recovered from the quorum (raft's `MustSync`).
+        self.unsynced |=
+            !entries.is_empty() || changed && (state.term, state.vote) != (self.hard_state.term, self.hard_state.vote);
+        if changed {
+            self.hard_state = state;
+        }
+        Ok(())
+    }
+
+    /// Syncs the WAL if required, and returns the result of all tasks since the previous call.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn sync(&mut self) -> Result<WalSynced, Fatal> {
+        if self.unsynced && !failpoint::mutant!("logSyncSkipped") {
+            self.wal.sync()?;
+            self.unsynced = false;
+            failpoint::point!("raftAfterSave");
+        }
+        // Older segments can be released now that the hard state that commits the snapshot record is durable.
+        if let Some(received) = &self.result.received_snapshot {
+            self.wal.release_to(received.index)?;
+            failpoint::point!("raftAfterWALRelease");
+        }
+        self.result.has_space = self.has_space();
+        self.result.has_next_segment = !self.preallocation_failed;
+        self.result.free_bytes = self.free_bytes();
+        Ok(std::mem::take(&mut self.result))
+    }
+
+    fn sync_all(&mut self) -> Result<(), Fatal> {
+        if !failpoint::mutant!("syncBeforeSnapshotSkipped") {
+            self.wal.sync()?;
+            self.unsynced = false;
+        }
+        self.result.all_synced = true;
+        Ok(())
+    }
+
+    /// Records a local raft snapshot in the WAL, unless a newer one from the leader arrived while it was being written. Recording the older one last would make replay start before a gap in the entries.
+    fn record_snapshot(&mut self, snapshot: &WalSnapshot) -> Result<(), Fatal> {
+        if snapshot.index < self.newest_snapshot && !failpoint::mutant!("olderSnapshotRecorded") {
+            return Ok(());
+        }
+        self.newest_snapshot = snapshot.index;
+        assert!(self.hard_state.commit >= snapshot.index, "snapshot {} is past commit", snapshot.index);
+        failpoint::point!("raftBeforeWALSaveSnaphot");
+        self.wal.save_snapshot(snapshot)?;
+        self.wal.release_to(snapshot.index)?;
+        self.result.recorded_snapshot = Some(snapshot.index);
+        Ok(())
+    }
+
+    fn purge_and_preallocate(&mut self) -> Result<(), Fatal> {
+        self.wal.purge(self.max_wals)?;
+        // If preallocation fails, delete the segments that only `--max-wals` retains and retry. If it still fails, the WAL keeps working until the current segment is full.
+        let full = self.max_wals > 0 && self.prepare_next().is_err();
+        if full {
+            self.wal.purge(1)?;
+        }
+        if let Err(e) = self.prepare_next() {
+            tracing::error!(size = self.wal.segment_bytes(), error = %e, "failed to preallocate space when creating a new WAL");
+        }
+        Ok(())
+    }
+
+    fn prepare_next(&mut self) -> Result<(), WalError> {
+        let prepared = self.wal.prepare_next();
+        self.preallocation_failed = prepared.is_err();
+        prepared
+    }
+
+    /// Returns whether the WAL has space for more data.
+    ///
+    /// The next segment is preallocated once the current one is half full. If that fails, enough remains to last until a backend flush releases older segments.
+    fn has_space(&mut self) -> bool {
+        let Some((left, segment_bytes)) = self.wal.tail_space() else { return true };
+        let nearly_full = left < segment_bytes / CLEANUP_RESERVE_DIVISOR;
+        let should_prepare = nearly_full || left < segment_bytes / 2 && !self.preallocation_failed;
+        let prepared = should_prepare && self.prepare_next().is_ok();
+        prepared || !nearly_full
+    }
+
+    /// Returns how many entry bytes are guaranteed to fit in the WAL. Queries the file system only when space may be low.
+    fn free_bytes(&mut self) -> u64 {
+        self.appended_since_check += self.result.appended_bytes;
+        if self.available.saturating_sub(self.appended_since_check) < LOW_SPACE_BYTES {
+            (self.available, self.appended_since_check) = (self.wal.available(), 0);
+        }
+        // Ignore the reported free space if preallocation failed, because it can fail even when bytes are free.
+        let available = if self.result.has_space { self.available } else { 0 };
+        self.wal.append_capacity(available).saturating_sub(self.wal.segment_bytes() / INTERNAL_RESERVE_DIVISOR)
+    }
+
+    /// Syncs and closes the WAL, and removes the preallocated segment.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn close(mut self) -> Result<(), Fatal> {
+        self.wal.sync()?;
+        self.wal.close()?;
+        Ok(())
+    }
+}

@@ -1,0 +1,207 @@
+//! Tracks unsynced watchers and selects those that the next history read serves.
+//!
+//! Two policies alternate, so that neither a long backlog nor a large number of watchers starves anyone:
+//! * By age: serve the watcher that has waited longest, plus those at slightly higher revisions that can share its read. A watcher that is still unsynced afterward goes to the back of the queue.
+//! * Near: serve the watchers within one read of the current revision, which usually need only that read.
+//!
+//! Invariants: a stream is in `ready` if and only if it has unsynced watchers and is not in `full`. A stream's `by_age` and `by_next` contain the same watchers and are never empty. The cost of a selection depends on the number of ready streams and selected watchers, not on the watchers of stalled streams.
+
+use super::hub::WatcherId;
+use super::{REVISIONS_PER_READ, StreamId, WATCHERS_PER_READ};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+
+/// An unsynced watcher: the first revision that it has not received, and its ID.
+pub(super) type UnsyncedWatcher = (i64, WatcherId);
+
+/// The unsynced watchers of one stream, each as `(next revision, watch ID)`.
+#[derive(Debug, Default)]
+struct StreamQueue {
+    by_next: BTreeMap<(i64, i64), u64>,
+    by_age: BTreeMap<u64, (i64, i64)>,
+}
+
+/// The set of all unsynced watchers.
+#[derive(Debug, Default)]
+pub(super) struct Unsynced {
+    queues: BTreeMap<StreamId, StreamQueue>,
+    /// Streams whose outbox is full.
+    full: BTreeSet<StreamId>,
+    ready: BTreeSet<StreamId>,
+    len: usize,
+    /// Sequence counter that orders watchers by when they started waiting.
+    age: u64,
+    /// Whether the next selection prefers watchers near the current revision.
+    near: bool,
+}
+
+impl Unsynced {
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Adds a watcher to the back of the queue, when it becomes unsynced or is still unsynced after a read.
+    pub fn insert(&mut self, (next, (stream, id)): UnsyncedWatcher) {
+        self.age += 1;
+        let queue = self.queues.entry(stream).or_default();
+        match queue.by_next.insert((next, id), self.age) {
+            Some(age) => drop(queue.by_age.remove(&age)),
+            None => self.len += 1,
+        }
+        queue.by_age.insert(self.age, (next, id));
+        self.update_ready(stream);
+    }
+
+    pub fn remove(&mut self, (next, (stream, id)): UnsyncedWatcher) {
+        let Some(queue) = self.queues.get_mut(&stream) else { return };
+        if let Some(age) = queue.by_next.remove(&(next, id)) {
+            queue.by_age.remove(&age);
+            self.len -= 1;
+        }
+        if queue.by_next.is_empty() {
+            self.queues.remove(&stream);
+            self.update_ready(stream);
+        }
+    }
+
+    /// Records whether the stream's outbox has free capacity.
+    pub fn set_has_capacity(&mut self, stream: StreamId, has_capacity: bool) {
+        let changed = if has_capacity { self.full.remove(&stream) } else { self.full.insert(stream) };
+        if changed {
+            self.update_ready(stream);
+        }
+    }
+
+    fn update_ready(&mut self, stream: StreamId) {
+        if self.queues.contains_key(&stream) && !self.full.contains(&stream) {
+            self.ready.insert(stream);
+        } else {
+            self.ready.remove(&stream);
+        }
+    }
+
+    /// Selects the watchers for the next history read, ordered by next revision. `revision` is the current revision.
+    pub fn choose(&mut self, revision: i64) -> Vec<UnsyncedWatcher> {
+        if std::mem::take(&mut self.near) {
+            let chosen = self.above(revision.saturating_sub(REVISIONS_PER_READ as i64), WATCHERS_PER_READ);
+            if !chosen.is_empty() {
+                return chosen;
+            }
+        }
+        self.near = true;
+        let Some(oldest) = self.oldest() else { return Vec::new() };
+        let mut chosen = self.above(oldest.0, WATCHERS_PER_READ);
+        if !chosen.contains(&oldest) {
+            // More watchers share this revision than fit in one read. Make sure that the longest-waiting one is included.
+            chosen.pop();
+            chosen.insert(0, oldest);
+        }
+        chosen
+    }
+
+    fn ready(&self) -> impl Iterator<Item = (StreamId, &StreamQueue)> {
+        self.ready.iter().filter_map(|stream| Some((*stream, self.queues.get(stream)?)))
+    }
+
+    /// Returns the longest-waiting watcher among the ready streams.
+    fn oldest(&self) -> Option<UnsyncedWatcher> {
+        let heads = self.ready().filter_map(|(stream, queue)| Some((queue.by_age.first_key_value()?, stream)));
+        heads.min().map(|((_, (next, id)), stream)| (*next, (stream, *id)))
+    }
+
+    /// Returns the first `limit` watchers of the ready streams whose next revision is at least `from`.
+    fn above(&self, from: i64, limit: usize) -> Vec<UnsyncedWatcher> {
+        let mut queues: Vec<_> =
+            self.ready().map(|(stream, queue)| (stream, queue.by_next.range((from, i64::MIN)..))).collect();
+        let mut heads = BinaryHeap::new();
+        for (n, (stream, queue)) in queues.iter_mut().enumerate() {
+            heads.extend(queue.next().map(|((next, id), _)| Reverse((*next, (*stream, *id), n))));
+        }
+        let mut chosen = Vec::new();
+        while chosen.len() < limit
+            && let Some(Reverse((next, watcher, n))) = heads.pop()
+        {
+            chosen.push((next, watcher));
+            let following = queues.get_mut(n).and_then(|(_, queue)| queue.next());
+            heads.extend(following.map(|((next, id), _)| Reverse((*next, (watcher.0, *id), n))));
+        }
+        chosen
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn at(next: i64, stream: u64, id: i64) -> UnsyncedWatcher {
+        (next, (StreamId(stream), id))
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(300) })]
+
+        #[test]
+        fn choose_starts_at_oldest_watcher_with_outbox_capacity(
+            steps in prop::collection::vec((0..6_u8, 0..40_i64, 0..4_u64, 0..6_i64), 1..100),
+        ) {
+            let mut unsynced = Unsynced::default();
+            // The model lists the watchers in the order in which they started waiting.
+            let (mut model, mut full) = (Vec::new(), BTreeSet::new());
+            for (step, next, stream, id) in steps {
+                let one = at(next, stream, id);
+                match step {
+                    0..=2 => {
+                        unsynced.insert(one);
+                        model.retain(|l| *l != one);
+                        model.push(one);
+                    }
+                    3 => {
+                        unsynced.remove(one);
+                        model.retain(|l| *l != one);
+                    }
+                    4 => {
+                        unsynced.set_has_capacity(StreamId(stream), id > 2);
+                        if id > 2 { full.remove(&stream) } else { full.insert(stream) };
+                    }
+                    _ => {
+                        let mut open: Vec<_> = model.iter().filter(|l: &&UnsyncedWatcher| !full.contains(&l.1.0.0)).copied().collect();
+                        let from = open.first().map_or(0, |l| l.0);
+                        open.retain(|l| l.0 >= from);
+                        open.sort_unstable();
+                        prop_assert_eq!(unsynced.above(from, 3), &open[..open.len().min(3)]);
+                        unsynced.near = false;
+                        prop_assert_eq!(unsynced.choose(1_000_000), open);
+                    }
+                }
+                prop_assert_eq!(unsynced.len(), model.len());
+            }
+        }
+    }
+
+    /// Despite a constant influx of watchers at old revisions, a watcher in the middle of the history and one near the current revision are both served.
+    #[test]
+    fn no_watcher_starves() {
+        let mut unsynced = Unsynced::default();
+        let (middle, near) = (at(5_000, 1, 1), at(99_500, 1, 2));
+        let mut served = [0, 0];
+        for round in 0..100 {
+            (0..2_000).for_each(|n| unsynced.insert(at(1, 2, round * 2_000 + n)));
+            if round == 0 {
+                unsynced.insert(middle);
+                unsynced.insert(near);
+            }
+            let chosen = unsynced.choose(100_000);
+            let covered = chosen[0].0 + 1_000;
+            for entry in chosen.into_iter().filter(|(next, _)| *next <= covered) {
+                unsynced.remove(entry);
+                match entry {
+                    l if l == middle => served[0] = round,
+                    l if l == near => served[1] = round,
+                    (_, watcher) => unsynced.insert((covered + 1, watcher)),
+                }
+            }
+        }
+        assert!(served[1] == 1 && (1..20).contains(&served[0]), "{served:?}");
+    }
+}

@@ -1,0 +1,191 @@
+//! Hot reloading of TLS files. Every handshake calls `stat` on each file. If any changed, all are read again and take effect only if they are valid together.
+//!
+//! Go etcd reads the certificate and key separately on each handshake, and the CAs only once. There, replacing a certificate before its key breaks handshakes, and a new CA requires a restart (etcd#11555).
+
+use crate::files::Stamp;
+use crate::material::{Material, Roots, stamps};
+use crate::settings::Settings;
+use crate::errors;
+use crate::x509::{Certificate, CertNames};
+use parking_lot::Mutex;
+use rustls::crypto::CryptoProvider;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant, SystemTime};
+
+/// A warning is logged when a loaded certificate expires in fewer than this many days.
+const EXPIRY_WARNING_DAYS: i64 = 30;
+const DAY_S: u64 = 86_400;
+/// Interval between retries of a failed reload when the files have not changed, because the read error may have been transient.
+const RELOAD_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// TLS settings with the current contents of their files, which are reloaded when they change.
+#[derive(Debug)]
+pub struct CertStore {
+    settings: Settings,
+    provider: Arc<CryptoProvider>,
+    /// The operating system's root CAs, loaded on first use.
+    system_roots: OnceLock<Result<Arc<Roots>, String>>,
+    current: Mutex<Current>,
+    reloads: AtomicU64,
+    failures: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Current {
+    /// File metadata at the last load attempt, whether or not it succeeded.
+    stamps: Vec<Stamp>,
+    material: Arc<Material>,
+    /// The error and time of the last reload, if it failed.
+    reload_error: Option<(String, Instant)>,
+}
+
+/// The time left until a certificate file expires.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Expiry {
+    pub file: String,
+    /// Whole days until expiry. Negative if the certificate has expired.
+    pub days: i64,
+}
+
+impl CertStore {
+    /// Validates the settings and loads their files.
+    ///
+    /// # Errors
+    /// Fails if the settings conflict or a file is unreadable or invalid. Messages match Go etcd's.
+    pub fn open(settings: Settings) -> Result<Arc<CertStore>, String> {
+        settings.check()?;
+        let provider = Arc::new(settings.provider()?);
+        let stamps = stamps(&settings);
+        let material = Material::read(&settings)?;
+        warn_if_expiring(&material);
+        let current = Current { stamps, material: Arc::new(material), reload_error: None };
+        Ok(Arc::new(CertStore {
+            settings,
+            provider,
+            system_roots: OnceLock::new(),
+            current: Mutex::new(current),
+            reloads: AtomicU64::new(0),
+            failures: AtomicU64::new(0),
+        }))
+    }
+
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    pub(crate) fn provider(&self) -> &Arc<CryptoProvider> {
+        &self.provider
+    }
+
+    /// Returns the latest valid set of files, reloading it first if needed.
+    pub(crate) fn material(&self) -> Arc<Material> {
+        let mut current = self.current.lock();
+        // Take the stamps before reading, so that a concurrent write is detected next time.
+        let stamps = stamps(&self.settings);
+        let has_changed = stamps != current.stamps;
+        if has_changed || current.reload_error.as_ref().is_some_and(|(_, read)| read.elapsed() >= RELOAD_RETRY_INTERVAL) {
+            current.stamps = stamps;
+            self.reload(&mut current, has_changed);
+        }
+        current.material.clone()
+    }
+
+    fn reload(&self, current: &mut Current, has_changed: bool) {
+        // A CA file that is being rewritten is empty for a moment.
+        let loaded = Material::read(&self.settings).and_then(|material| self.check_roots(&material).map(|()| material));
+        match loaded {
+            Ok(material) => {
+                warn_if_expiring(&material);
+                current.material = Arc::new(material);
+                current.reload_error = None;
+                self.reloads.fetch_add(1, Ordering::Relaxed);
+                tracing::info!(
+                    "cert-file" = self.settings.cert,
+                    "trusted-ca-file" = self.settings.trusted_ca,
+                    "crl-file" = self.settings.crl,
+                    "reloaded TLS files; new connections will use them"
+                );
+            }
+            Err(reason) => {
+                if has_changed || current.reload_error.as_ref().is_none_or(|(previous, _)| *previous != reason) {
+                    self.failures.fetch_add(1, Ordering::Relaxed);
+                    tracing::warn!(
+                        error = reason,
+                        "cert-file" = self.settings.cert,
+                        "failed to reload TLS files; keeping the previous ones"
+                    );
+                }
+                current.reload_error = Some((reason, Instant::now()));
+            }
+        }
+    }
+
+    /// Returns the trusted certificates: those of the CA file, or the operating system's if no file is configured.
+    ///
+    /// # Errors
+    /// Fails if there are no trusted certificates.
+    pub(crate) fn roots(&self, material: &Material) -> Result<Arc<Roots>, String> {
+        self.check_roots(material)?;
+        match &material.roots {
+            Some(roots) => Ok(roots.clone()),
+            None => self.system_roots.get_or_init(|| Roots::system().map(Arc::new)).clone(),
+        }
+    }
+
+    /// Fails if the CA file has no certificate. As in Go, that is harmless as long as nothing has to be verified.
+    fn check_roots(&self, material: &Material) -> Result<(), String> {
+        match material.roots.as_ref().is_some_and(|roots| roots.pool.is_empty()) {
+            true => {
+                Err(format!("tls: failed to find any PEM data in certificate input ({})", self.settings.trusted_ca))
+            }
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the names in the client certificate, if one is configured.
+    pub fn client_cert_names(&self) -> Option<CertNames> {
+        let material = self.material();
+        let leaf = material.client_cert.as_ref()?.cert.first()?;
+        Certificate::parse(leaf).ok().map(|leaf| leaf.names())
+    }
+
+    /// Returns the number of successful reloads.
+    pub fn reloads(&self) -> u64 {
+        self.reloads.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of failed reloads.
+    pub fn failures(&self) -> u64 {
+        self.failures.load(Ordering::Relaxed)
+    }
+
+    /// Returns the error of the last reload, or `None` if the files on disk are the ones in use.
+    pub fn reload_error(&self) -> Option<String> {
+        self.current.lock().reload_error.as_ref().map(|(reason, _)| reason.clone())
+    }
+
+    /// Returns the expiry of each certificate file in use, after reloading any changes.
+    pub fn expiries(&self) -> Vec<Expiry> {
+        let material = self.material();
+        material.expiries.iter().map(|(file, not_after)| Expiry { file: file.clone(), days: days_to(*not_after) }).collect()
+    }
+}
+
+fn days_to(not_after: SystemTime) -> i64 {
+    let days = |d: std::time::Duration| i64::try_from(d.as_secs() / DAY_S).unwrap_or(i64::MAX);
+    match not_after.duration_since(SystemTime::now()) {
+        Ok(remaining) => days(remaining),
+        Err(past) => -1 - days(past.duration()),
+    }
+}
+
+fn warn_if_expiring(material: &Material) {
+    for (file, not_after) in &material.expiries {
+        let days = days_to(*not_after);
+        if days < EXPIRY_WARNING_DAYS {
+            let when = errors::format_time(*not_after);
+            tracing::warn!(file, days, "not-after" = when, "certificate has expired or expires soon; replace the file");
+        }
+    }
+}
