@@ -1,4 +1,5 @@
-# An image as etcd's own: /bin/sh and mv below, the three programs in /usr/local/bin, no entrypoint.
+# Follows etcd's image layout (binaries in /usr/local/bin, no entrypoint) and includes /bin/sh and
+# mv.
 #   docker build -f packaging/Dockerfile -t etcd .
 # Without a daemon: cargo run -p xtask -- release image
 FROM rust:1.95-bookworm AS build
@@ -10,5 +11,5 @@ FROM debian:bookworm-slim
 COPY --from=build /src/target/release/etcd /src/target/release/etcdctl /src/target/release/etcdutl /usr/local/bin/
 WORKDIR /var/lib/etcd/
 EXPOSE 2379 2380
-# No shell between: etcd is the first process, takes SIGTERM itself and ends with 0.
+# Exec form, so that etcd runs as PID 1, receives SIGTERM and exits with code 0.
 CMD ["/usr/local/bin/etcd"]

@@ -1,8 +1,9 @@
-# A control plane on oxetcd: kubeadm takes `imageRepository/etcd:imageTag` for its static pod.
-#   cargo run -p xtask -- release image          # makes the image; push it where the nodes can pull it
+# Runs a control plane on oxetcd. kubeadm uses `imageRepository/etcd:imageTag` for its static pod.
+#   cargo run -p xtask -- release image          # then push the image to your registry
 #   kubeadm init --config kubeadm-config.yaml
-# An existing control plane: change etcd.local in the ConfigMap kube-system/kubeadm-config in the same way and run
-# `kubeadm upgrade node` on one node after the other; data stay.
+# To migrate an existing control plane, make the same change to etcd.local in the ConfigMap
+# kube-system/kubeadm-config, and run `kubeadm upgrade node` on one node at a time. Data is
+# preserved.
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
 etcd:

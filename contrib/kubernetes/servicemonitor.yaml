@@ -1,5 +1,5 @@
-# For the Prometheus operator: scrapes the members of statefulset.yaml, and has it watch our alert rules
-# (contrib/prometheus/alerts.yml goes into a PrometheusRule's `spec` as it is).
+# Scrapes the members of statefulset.yaml with the Prometheus Operator. For alerts, copy
+# contrib/prometheus/alerts.yml unchanged into the `spec` of a PrometheusRule.
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:

@@ -1,4 +1,4 @@
-# Three members with TLS for an application inside Kubernetes. Certificates first:
+# A three-member TLS cluster for applications in Kubernetes. Create the certificates first:
 #   contrib/tls-setup/tls-setup '*.etcd.default.svc.cluster.local' etcd.default.svc etcd-client.default.svc
 #   kubectl create secret generic etcd-tls --from-file=certs/ca.crt \
 #     --from-file=certs/server.crt --from-file=certs/server.key --from-file=certs/peer.crt --from-file=certs/peer.key
@@ -27,7 +27,7 @@ spec:
   ports:
     - {name: client, port: 2379}
 ---
-# One of three may be away; never two.
+# Quorum requires two of the three members.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -44,7 +44,7 @@ metadata:
 spec:
   serviceName: etcd
   replicas: 3
-  # A founder waits for a majority: one after the other would wait for ever.
+  # Ordered startup would deadlock, because the first member is not ready until there is quorum.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: etcd}
@@ -87,7 +87,8 @@ spec:
           command:
             - /usr/local/bin/etcd
             - --name=$(POD_NAME)
-            # A folder of its own: the volume's root has lost+found, and fsGroup opens it to the group.
+            # Use a subdirectory because the volume root contains lost+found and fsGroup makes it
+            # group-accessible.
             - --data-dir=/var/lib/etcd/data
             - --listen-client-urls=https://0.0.0.0:2379
             - --advertise-client-urls=https://$(HOST):2379
@@ -112,7 +113,7 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # Not /health: a member without a leader is not mended by killing it.
+          # Do not use /health, because restarting a member does not fix a missing leader.
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 10

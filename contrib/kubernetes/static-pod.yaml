@@ -1,5 +1,6 @@
-# /etc/kubernetes/manifests/etcd.yaml as kubeadm writes it, for those who write it themselves. Certificates are kubeadm's
-# (`kubeadm init phase certs etcd-server` and its siblings); 10.0.0.1 and node-1 are this node's.
+# /etc/kubernetes/manifests/etcd.yaml as kubeadm generates it, for manual setups. It uses kubeadm's
+# certificates (`kubeadm init phase certs etcd-server` and related phases). Replace 10.0.0.1 and
+# node-1 with the node's address and name.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,5 +1,5 @@
-# Alerts for etcd clusters that are scraped as a job whose name holds "etcd"; one job, one cluster.
-# What each means and what to type first: docs/operations/alerts.md
+# Alerting rules for etcd. Scrape each cluster as a separate job with "etcd" in its name. See
+# docs/operations/alerts.md for the meaning of each alert and how to respond.
 groups:
   - name: etcd
     rules:
@@ -10,7 +10,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} does not answer.'
+          summary: '{{ $labels.instance }} is down.'
           runbook: docs/operations/alerts.md#etcdmemberdown
       - alert: EtcdMajorityInDanger
         expr: |
@@ -19,7 +19,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.job }}: no further member may be lost ({{ $value }} are up).'
+          summary: '{{ $labels.job }}: quorum is lost or at risk ({{ $value }} members are up).'
           runbook: docs/operations/alerts.md#etcdmajorityindanger
       - alert: EtcdNoLeader
         expr: |
@@ -28,7 +28,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }} knows no leader.'
+          summary: '{{ $labels.instance }} has no leader.'
           runbook: docs/operations/alerts.md#etcdnoleader
       - alert: EtcdLeaderUnstable
         expr: |
@@ -37,7 +37,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.job }}: {{ $value }} changes of leader in 15 minutes.'
+          summary: '{{ $labels.job }}: {{ $value }} leader changes in 15 minutes.'
           runbook: docs/operations/alerts.md#etcdleaderunstable
       - alert: EtcdHeartbeatsLate
         expr: |
@@ -46,7 +46,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} leads and sends heartbeats late.'
+          summary: '{{ $labels.instance }} is the leader and is sending heartbeats late.'
           runbook: docs/operations/alerts.md#etcdheartbeatslate
       - alert: EtcdProposalsFail
         expr: |
@@ -55,7 +55,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: {{ $value }} proposals a second fail.'
+          summary: '{{ $labels.instance }}: {{ $value }} proposals per second are failing.'
           runbook: docs/operations/alerts.md#etcdproposalsfail
       - alert: EtcdApplyBehind
         expr: |
@@ -64,7 +64,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} is {{ $value }} entries behind; at 5000 writes are refused.'
+          summary: '{{ $labels.instance }} is {{ $value }} entries behind; writes are rejected at 5000.'
           runbook: docs/operations/alerts.md#etcdapplybehind
       - alert: EtcdRequestsFail
         expr: |
@@ -73,7 +73,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.job }}: {{ $value | humanizePercentage }} of {{ $labels.grpc_method }} fail.'
+          summary: '{{ $labels.job }}: {{ $value | humanizePercentage }} of {{ $labels.grpc_method }} requests are failing.'
           runbook: docs/operations/alerts.md#etcdrequestsfail
       - alert: EtcdRequestsSlow
         expr: |
@@ -82,7 +82,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: one {{ $labels.type }} in a hundred takes more than {{ $value }} s.'
+          summary: '{{ $labels.instance }}: p99 {{ $labels.type }} latency is {{ $value }} s.'
           runbook: docs/operations/alerts.md#etcdrequestsslow
       - alert: EtcdDiskSlow
         expr: |
@@ -91,7 +91,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: syncs of the log take up to {{ $value }} s.'
+          summary: '{{ $labels.instance }}: p99 WAL fsync latency is {{ $value }} s.'
           runbook: docs/operations/alerts.md#etcddiskslow
       - alert: EtcdDiskStalls
         expr: |
@@ -100,7 +100,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }}: syncs of the log take up to {{ $value }} s, as long as an election.'
+          summary: '{{ $labels.instance }}: p99 WAL fsync latency is {{ $value }} s, as long as an election timeout.'
           runbook: docs/operations/alerts.md#etcddiskstalls
       - alert: EtcdPeersSlow
         expr: |
@@ -109,7 +109,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} reaches {{ $labels.To }} only after {{ $value }} s.'
+          summary: '{{ $labels.instance }}: p99 round-trip time to {{ $labels.To }} is {{ $value }} s.'
           runbook: docs/operations/alerts.md#etcdpeersslow
       - alert: EtcdPeerUnreachable
         expr: |
@@ -136,7 +136,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: the database has {{ $value | humanizePercentage }} of its quota.'
+          summary: '{{ $labels.instance }}: the database uses {{ $value | humanizePercentage }} of its quota.'
           runbook: docs/operations/alerts.md#etcdspacelow
       - alert: EtcdSpaceRunsOut
         expr: |
@@ -145,7 +145,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: in four hours the database will be larger than its quota.'
+          summary: '{{ $labels.instance }}: the database is predicted to exceed its quota within four hours.'
           runbook: docs/operations/alerts.md#etcdspacerunsout
       - alert: EtcdSpaceUnused
         expr: |
@@ -163,7 +163,7 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: '{{ $labels.instance }}: {{ $value }} revisions are kept.'
+          summary: '{{ $labels.instance }}: {{ $value }} revisions have not been compacted.'
           runbook: docs/operations/alerts.md#etcdhistorygrows
       - alert: EtcdWatchersBehind
         expr: |
@@ -181,17 +181,17 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: {{ $value | humanizePercentage }} of its descriptors are open.'
+          summary: '{{ $labels.instance }}: {{ $value | humanizePercentage }} of the file descriptor limit is in use.'
           runbook: docs/operations/alerts.md#etcddescriptorslow
-      - alert: EtcdLearnerStays
+      - alert: EtcdLearnerNotPromoted
         expr: |
           etcd_server_is_learner == 1
         for: 1h
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} has been a learner for an hour: it has no vote.'
-          runbook: docs/operations/alerts.md#etcdlearnerstays
+          summary: '{{ $labels.instance }} has been a learner for an hour without being promoted.'
+          runbook: docs/operations/alerts.md#etcdlearnernotpromoted
       - alert: EtcdVersionsDiffer
         expr: |
           count by (job) (count by (job, server_version) (etcd_server_version)) > 1
@@ -210,15 +210,15 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} started {{ $value }} times within an hour.'
           runbook: docs/operations/alerts.md#etcdrestarts
-      - alert: EtcdCertificateEnds
+      - alert: EtcdCertificateExpiring
         expr: |
           oxetcd_tls_certificate_expiry_days < 14
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: the certificate in {{ $labels.file }} ends in {{ $value }} days.'
-          runbook: docs/operations/alerts.md#etcdcertificateends
+          summary: '{{ $labels.instance }}: the certificate in {{ $labels.file }} expires in {{ $value }} days.'
+          runbook: docs/operations/alerts.md#etcdcertificateexpiring
       - alert: EtcdCertificatesStale
         expr: |
           oxetcd_tls_files_stale == 1
@@ -226,5 +226,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: new TLS files for {{ $labels.side }}s do not go together; the old ones are in use.'
+          summary: '{{ $labels.instance }}: failed to reload the {{ $labels.side }} TLS files; the previous ones are still in use.'
           runbook: docs/operations/alerts.md#etcdcertificatesstale
