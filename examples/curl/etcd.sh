@@ -1,27 +1,28 @@
-# What the four scripts share: etcd's HTTP/JSON in plain bash and curl. To be read into a script by `source`.
+# A minimal client for etcd's HTTP/JSON API in bash and curl, sourced by the four examples.
 #
-# Keys and values are base64 in JSON, and numbers are texts: no value holds a quote or a brace, so grep is enough to take answers
-# apart. Where there is jq, use that.
+# Keys and values are base64-encoded and numbers are strings. No value contains a quote or a brace,
+# so grep is enough to parse responses. Prefer jq if it is available.
 
-# "http://a:2379,http://b:2379" as a list.
+# Split "http://a:2379,http://b:2379" into an array.
 IFS=, read -ra ENDPOINTS <<<"${1:-}"
 next_endpoint() { ENDPOINTS=("${ENDPOINTS[@]:1}" "${ENDPOINTS[0]}"); }
 
 encode() { printf %s "$1" | base64 | tr -d '\n'; }
 decode() { printf %s "$1" | base64 -d; }
 
-# The end of the range of all keys with a prefix, encoded: the prefix with its last byte (ASCII here) one higher.
+# Prints the encoded range_end for an ASCII prefix: the prefix with its last byte incremented.
 prefix_end() {
     local last
     printf -v last '\\x%x' $(($(printf %d "'${1: -1}") + 1))
     printf '%s%b' "${1%?}" "$last" | base64 | tr -d '\n'
 }
 
-# field NAME: the first field of that name in the JSON on standard input; nothing if there is none.
+# field NAME: prints the first field with that name in the JSON on standard input, if any.
 field() { { grep -oE "\"$1\": ?\"[^\"]*\"" || true; } | head -n 1 | cut -d '"' -f 4; }
 
-# post PATH BODY [CURL'S OPTIONS]: one request; the answer on standard output. It is sent once at most: curl's code 7 says that
-# there was no connection, so another endpoint may be asked; after any other failure nobody knows what the server did.
+# post PATH BODY [CURL OPTIONS]: sends a request at most once and prints the response. Tries the
+# next endpoint only if curl failed to connect (exit code 7), because after any other failure the
+# server may have applied the request.
 post() {
     local endpoint code=7
     for endpoint in "${ENDPOINTS[@]}"; do
@@ -33,42 +34,46 @@ post() {
     return "$code"
 }
 
-# again PATH BODY [CURL'S OPTIONS]: the same until it is answered. Only for what may be done twice.
-again() {
-    local answer
-    until answer=$(post "$@"); do
-        # An answer is final, unless it is 14 (unavailable) or 4 (too late).
-        if [ -n "$answer" ] && ! grep -qE '"code": ?(14|4)[,}]' <<<"$answer"; then
-            printf '%s\n' "$answer" >&2
+# retry PATH BODY [CURL OPTIONS]: like post, but retries transient errors. Use it only for requests
+# that are safe to repeat.
+retry() {
+    local response
+    until response=$(post "$@"); do
+        # Retry only gRPC codes 14 (Unavailable) and 4 (DeadlineExceeded).
+        if [ -n "$response" ] && ! grep -qE '"code": ?(14|4)[,}]' <<<"$response"; then
+            printf '%s\n' "$response" >&2
             return 1
         fi
         next_endpoint
         sleep 1
     done
-    printf '%s\n' "$answer"
+    printf '%s\n' "$response"
 }
 
-# stream PATH BODY: an answer that goes on, one JSON value a line, until the connection breaks. A member that has lost the others is
-# to end it: else it would be silent while they go on.
+# stream PATH BODY: prints a streaming response, one JSON value per line, until the connection
+# closes. Requiring a leader makes a partitioned member close the stream instead of leaving it idle.
 stream() { post "$1" "$2" --header 'Grpc-Metadata-hasleader: true'; }
 
-# A new lease of so many seconds. (One that an answer was lost for runs out by itself.)
-grant() { again /v3/lease/grant "{\"TTL\":\"$1\"}" --max-time 5 | field ID; }
+# grant TTL: grants a lease and prints its ID. If a response is lost, the unused lease expires, so
+# retrying is safe.
+grant() { retry /v3/lease/grant "{\"TTL\":\"$1\"}" --max-time 5 | field ID; }
 
-# renew LEASE TTL: renews once. Fails when the lease is gone, or may be: there was no answer for as long as it lives.
+# renew LEASE TTL: sends one keepalive. Fails if the lease does not exist, or if it may have expired
+# because there was no response for TTL seconds.
 renew() {
-    local since=$SECONDS answer
-    until answer=$(post /v3/lease/keepalive "{\"ID\":\"$1\"}" --max-time 5); do
+    local since=$SECONDS response
+    until response=$(post /v3/lease/keepalive "{\"ID\":\"$1\"}" --max-time 5); do
         ((SECONDS - since < $2)) || return 1
         next_endpoint
         sleep 1
     done
-    # No TTL: there is no such lease.
-    [ -n "$(field TTL <<<"$answer")" ]
+    # A response without a TTL means that the lease does not exist.
+    [ -n "$(field TTL <<<"$response")" ]
 }
 
 # keep_alive LEASE TTL: renews until the lease is gone.
 keep_alive() { while renew "$1" "$2"; do sleep $(($2 / 3)); done; }
 
-# Ends a lease; its keys go with it. (Refused: it ran out, or this was the second try. Gone is gone.)
-revoke() { again /v3/lease/revoke "{\"ID\":\"$1\"}" --max-time 5 >/dev/null || true; }
+# revoke LEASE: revokes a lease and deletes its keys. Errors are ignored because the lease may have
+# expired or been revoked by an earlier attempt.
+revoke() { retry /v3/lease/revoke "{\"ID\":\"$1\"}" --max-time 5 >/dev/null || true; }

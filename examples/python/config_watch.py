@@ -1,23 +1,23 @@
 #!/usr/bin/env python3
-"""Configuration that is followed while it changes: config_watch.py ENDPOINTS PREFIX
+"""Watches configuration under a prefix: config_watch.py ENDPOINTS PREFIX
 
-Prints `set KEY VALUE` and `deleted KEY`, first for what is there, then for every change, and `read at revision N` when all was
-read. Runs until it is ended.
+Prints `set KEY VALUE` and `deleted KEY` for the existing keys and then for every change. Prints
+`read at revision N` after each full read. Runs until interrupted.
 """
 
 import sys
 import time
 
-from etcd import BROKEN, Etcd, Refused, decode, prefix_range
+from etcd import CONNECTION_ERRORS, Etcd, RpcError, decode, prefix_range
 
 
-class Follower:
-    """The configuration under a prefix, as far as it is known here."""
+class Watcher:
+    """Keeps a local copy of the configuration under a prefix."""
 
     def __init__(self, etcd, prefix):
         self.etcd, self.range = etcd, prefix_range(prefix)
-        self.known = {}  # what was printed last
-        self.next = None  # the first revision that is not seen yet; None: all has to be read
+        self.known = {}  # last printed state
+        self.next = None  # next revision to watch; None if a full read is needed
 
     def set(self, key, value):
         self.known[key] = value
@@ -28,30 +28,32 @@ class Follower:
         print("deleted", key, flush=True)
 
     def read(self):
-        """Reads all, and prints what differs from what is known. This is right the first time as well as later: what happened in
-        between shows in the difference."""
-        answer = self.etcd.again("/v3/kv/range", self.range)
-        found = {decode(kv["key"]): decode(kv.get("value", "")) for kv in answer.get("kvs", [])}
+        """Reads all keys and prints the differences from the known state. This handles both the
+        initial load and recovery after a compaction.
+        """
+        response = self.etcd.retry("/v3/kv/range", self.range)
+        found = {decode(kv["key"]): decode(kv.get("value", "")) for kv in response.get("kvs", [])}
         for key in self.known.keys() - found.keys():
             self.delete(key)
         for key, value in found.items():
             if self.known.get(key) != value:
                 self.set(key, value)
-        # Of the whole store, not of these keys: the watch has to begin right behind what was read.
-        revision = int(answer["header"]["revision"])
+        # The header has the revision of the whole store. The watch must start right after it.
+        revision = int(response["header"]["revision"])
         self.next = revision + 1
         print("read at revision", revision, flush=True)
 
     def follow(self):
-        """Follows from `self.next` until history from there on is compacted or the connection breaks."""
-        # Progress says now and then how far the store is, so that we never fall behind a compaction while nothing changes here.
+        """Watches from `self.next` until that revision is compacted or the connection closes."""
+        # Progress notifications advance the resume revision while the prefix is idle, so that it
+        # does not fall behind a compaction.
         create = {**self.range, "start_revision": self.next, "progress_notify": True}
         for result in self.etcd.stream("/v3/watch", {"create_request": create}):
             if "compact_revision" in result:
-                self.next = None  # what happened since is forgotten: only what is there now can be read
+                self.next = None  # history was compacted, so read all keys again
                 return
             if result.get("canceled"):
-                raise Refused({"message": result.get("cancel_reason", "canceled")})
+                raise RpcError({"message": result.get("cancel_reason", "canceled")})
             events = result.get("events", [])
             for event in events:
                 kv = event["kv"]
@@ -60,7 +62,7 @@ class Follower:
                 else:
                     self.set(decode(kv["key"]), decode(kv.get("value", "")))
                 self.next = int(kv["mod_revision"]) + 1
-            # An answer without events that does not tell of the creation is progress: nothing is missing up to there.
+            # A progress notification means that all events up to its revision were delivered.
             if not events and not result.get("created"):
                 self.next = int(result["header"]["revision"]) + 1
 
@@ -68,16 +70,16 @@ class Follower:
 def main():
     if len(sys.argv) != 3:
         sys.exit("usage: config_watch.py ENDPOINTS PREFIX")
-    follower = Follower(Etcd(sys.argv[1]), sys.argv[2])
+    watcher = Watcher(Etcd(sys.argv[1]), sys.argv[2])
     while True:
-        # Reading and watching change nothing: both may be repeated whatever the error was.
+        # Reads and watches have no side effects, so they are safe to retry after any error.
         try:
-            if follower.next is None:
-                follower.read()
-            follower.follow()
-        except (Refused, *BROKEN) as error:
-            print(f"{error}; going on from revision {follower.next}", file=sys.stderr)
-            follower.etcd.next_endpoint()
+            if watcher.next is None:
+                watcher.read()
+            watcher.follow()
+        except (RpcError, *CONNECTION_ERRORS) as error:
+            print(f"{error}; resuming from revision {watcher.next}", file=sys.stderr)
+            watcher.etcd.next_endpoint()
             time.sleep(1)
 
 

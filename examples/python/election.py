@@ -1,35 +1,39 @@
 #!/usr/bin/env python3
-"""One of several is the leader: election.py ENDPOINTS NAME [CANDIDATE]
+"""Leader election: election.py ENDPOINTS NAME [CANDIDATE]
 
-With a candidate: stands for election, prints `elected CANDIDATE` when it leads, waits for Enter, resigns (`resigned`). If its
-session is lost it prints `lost` and ends at once. Without: prints `leader CANDIDATE` for each new leader, for ever.
+With CANDIDATE, campaigns and prints `elected CANDIDATE` on winning, then resigns on Enter and
+prints `resigned`. If the session is lost, prints `lost` and exits immediately. Without CANDIDATE,
+prints `leader CANDIDATE` for each new leader until interrupted.
 """
 
 import os
 import sys
 import time
 
-from etcd import BROKEN, Etcd, Lease, Refused, decode, encode
+from etcd import CONNECTION_ERRORS, Etcd, Lease, RpcError, decode, encode
 
-TTL = 30  # seconds that a leader may be silent before another one is elected
+TTL = 30  # seconds without a keepalive before the leader is replaced
 
 
 def lost():
-    """A leader without a session is none: others may lead already. It must stop all that only a leader does; here, everything."""
+    """Once the session is lost, another candidate may already be the leader. All leader-only work
+    must stop, which here means exiting.
+    """
     print("lost", flush=True)
     os._exit(1)  # sys.exit would end this thread only
 
 
-def stand(etcd, name, candidate):
+def run_candidate(etcd, name, candidate):
     lease = Lease(etcd, TTL, lost)
-    # The answer comes when all that stood before us are gone. Our place has the lease's name: asking again takes no second one.
+    # Blocks until all earlier candidates are gone. Retrying is safe because the candidate key is
+    # named after the lease.
     campaign = {"name": encode(name), "lease": lease.id, "value": encode(candidate)}
-    leader = etcd.again("/v3/election/campaign", campaign, timeout=None)["leader"]
+    leader = etcd.retry("/v3/election/campaign", campaign, timeout=None)["leader"]
     print("elected", candidate, flush=True)
     sys.stdin.readline()
-    # The next one leads at once. Without this it would wait for the lease to run out. What we give back is what was given to us:
-    # name, key, revision and lease.
-    etcd.again("/v3/election/resign", {"leader": leader})
+    # Resigning lets the next candidate take over without waiting for the lease to expire. The
+    # request takes the leader key that Campaign returned: name, key, revision and lease.
+    etcd.retry("/v3/election/resign", {"leader": leader})
     lease.revoke()
     print("resigned", flush=True)
 
@@ -37,16 +41,16 @@ def stand(etcd, name, candidate):
 def observe(etcd, name):
     last = None
     while True:
-        # Observing changes nothing and may be repeated whatever the error was.
+        # Observing has no side effects, so it is safe to retry after any error.
         try:
             for result in etcd.stream("/v3/election/observe", {"name": encode(name)}):
                 kv = result["kv"]
-                # After a reconnect the same leader is told once more.
+                # The current leader is reported again after a reconnect.
                 proposal = (kv["key"], kv["mod_revision"])
                 if proposal != last:
                     print("leader", decode(kv.get("value", "")), flush=True)
                 last = proposal
-        except (Refused, *BROKEN) as error:
+        except (RpcError, *CONNECTION_ERRORS) as error:
             print(f"{error}; observing again", file=sys.stderr)
         etcd.next_endpoint()
         time.sleep(1)
@@ -58,7 +62,7 @@ def main():
     endpoints, name, *candidate = sys.argv[1:]
     etcd = Etcd(endpoints)
     if candidate:
-        stand(etcd, name, candidate[0])
+        run_candidate(etcd, name, candidate[0])
     else:
         observe(etcd, name)
 

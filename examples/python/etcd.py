@@ -1,6 +1,7 @@
-"""What the four programs share: etcd's HTTP/JSON with Python's standard library alone.
+"""A minimal client for etcd's HTTP/JSON API, using only the standard library.
 
-Keys and values are base64 in JSON, 64-bit numbers are texts, and fields that are zero or empty are left out.
+Keys and values are base64-encoded, 64-bit integers are strings, and zero or empty fields are
+omitted.
 """
 
 import base64
@@ -11,32 +12,32 @@ import threading
 import time
 import urllib.parse
 
-TOO_LATE, NOT_FOUND, UNAVAILABLE = 4, 5, 14
+DEADLINE_EXCEEDED, NOT_FOUND, UNAVAILABLE = 4, 5, 14
 
 
-class Refused(Exception):
-    """The server answered, with an error of gRPC's."""
+class RpcError(Exception):
+    """A gRPC error returned by the server."""
 
     def __init__(self, error):
-        super().__init__(error.get("message", "refused without a reason"))
+        super().__init__(error.get("message", "unknown server error"))
         self.code = error.get("code")
 
-    def may_pass(self):
-        return self.code in (UNAVAILABLE, TOO_LATE)
+    def is_transient(self):
+        return self.code in (UNAVAILABLE, DEADLINE_EXCEEDED)
 
 
-# What a broken connection shows itself by. (http.client.HTTPException: the answer ended too early.)
-BROKEN = (OSError, http.client.HTTPException, ValueError)
+# Exceptions caused by a broken connection. HTTPException indicates a truncated response.
+CONNECTION_ERRORS = (OSError, http.client.HTTPException, ValueError)
 
 
 class Etcd:
-    """A client of one cluster; any member will do."""
+    """A client that sends requests to any reachable member of a cluster."""
 
     def __init__(self, endpoints):
         self.endpoints = endpoints.split(",")
 
     def _connect(self, timeout):
-        """A connection to the first endpoint that takes one. Nothing is sent yet, so any may be tried."""
+        """Connects to the first reachable endpoint. Failover is safe because nothing was sent."""
         for _ in self.endpoints:
             url = urllib.parse.urlsplit(self.endpoints[0])
             kind = http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
@@ -47,7 +48,7 @@ class Etcd:
                 last = error
                 self.next_endpoint()
                 continue
-            # A host that is gone without a word is noticed by the operating system, though nothing is sent.
+            # TCP keepalive detects a dead host on an idle connection.
             connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             connection.sock.settimeout(timeout)
             return connection
@@ -58,77 +59,80 @@ class Etcd:
 
     def _open(self, path, body, timeout):
         connection = self._connect(timeout)
-        # A member that has lost the others is to end a stream: else it would be silent while they go on.
+        # Requiring a leader makes a partitioned member close the stream instead of leaving it idle.
         headers = {"Content-Type": "application/json", "Grpc-Metadata-hasleader": "true"}
         connection.request("POST", path, json.dumps(body), headers)
         return connection.getresponse()
 
     def once(self, path, body, timeout=5):
-        """Asks once. After an error other than `Refused` nobody knows what the server did."""
+        """Sends a request once. After an error other than `RpcError`, the outcome is unknown."""
         with self._open(path, body, timeout) as response:
-            answer = json.loads(response.read())
-        if response.status != 200 or "error" in answer:
-            raise Refused(answer.get("error", answer))
-        return answer
+            payload = json.loads(response.read())
+        if response.status != 200 or "error" in payload:
+            raise RpcError(payload.get("error", payload))
+        return payload
 
-    def again(self, path, body, timeout=5):
-        """Asks until there is an answer. Only for what may be done twice. `timeout=None`: an answer may take for ever."""
+    def retry(self, path, body, timeout=5):
+        """Sends a request and retries transient errors.
+
+        Use it only for requests that are safe to repeat. `timeout=None` waits indefinitely.
+        """
         while True:
             try:
                 return self.once(path, body, timeout)
-            except Refused as error:
-                if not error.may_pass():
+            except RpcError as error:
+                if not error.is_transient():
                     raise
-            except BROKEN:
+            except CONNECTION_ERRORS:
                 pass
             self.next_endpoint()
             time.sleep(1)
 
     def stream(self, path, body):
-        """Results of an answer that goes on (one JSON value a line), until the connection breaks."""
+        """Yields the results of a streaming response until the connection closes."""
         with self._open(path, body, timeout=None) as response:
             for line in response:
                 message = json.loads(line)
                 if "result" not in message:
-                    raise Refused(message.get("error", message))
+                    raise RpcError(message.get("error", message))
                 yield message["result"]
 
 
 class Lease:
-    """A lease that is renewed by a thread until it is gone; then `lost` is called."""
+    """A lease renewed by a background thread, which calls `lost` if the lease is lost."""
 
     def __init__(self, etcd, ttl, lost=lambda: None):
         self.etcd, self.ttl, self.lost = etcd, ttl, lost
-        # May be done twice: a lease that an answer was lost for runs out by itself.
-        self.id = etcd.again("/v3/lease/grant", {"TTL": ttl})["ID"]
+        # If a response is lost, the unused lease expires, so retrying is safe.
+        self.id = etcd.retry("/v3/lease/grant", {"TTL": ttl})["ID"]
         threading.Thread(target=self._keep_alive, daemon=True).start()
 
     def _keep_alive(self):
-        # A thread of its own, so endpoints of its own: threads do not share the list.
+        # Use a separate client so that threads do not share the endpoint list.
         etcd = Etcd(",".join(self.etcd.endpoints))
         expires = time.monotonic() + self.ttl
         while time.monotonic() < expires:
             sent = time.monotonic()
             try:
-                answer = etcd.once("/v3/lease/keepalive", {"ID": self.id})
-            except (Refused, *BROKEN):
+                payload = etcd.once("/v3/lease/keepalive", {"ID": self.id})
+            except (RpcError, *CONNECTION_ERRORS):
                 etcd.next_endpoint()
                 time.sleep(1)
                 continue
-            if "TTL" not in answer["result"]:
+            if "TTL" not in payload["result"]:
                 break  # there is no such lease
-            # Counted from when it was asked for: the server may have renewed it right then.
+            # Count from the send time, the earliest at which the server could have renewed it.
             expires = sent + self.ttl
             time.sleep(self.ttl / 3)
         self.lost()
 
     def revoke(self):
-        """Ends it; its keys go with it."""
+        """Revokes the lease, which deletes its keys."""
         self.lost = lambda: None
         try:
-            self.etcd.again("/v3/lease/revoke", {"ID": self.id})
-        except Refused as error:
-            if error.code != NOT_FOUND:  # it ran out, or this was the second try: gone is gone
+            self.etcd.retry("/v3/lease/revoke", {"ID": self.id})
+        except RpcError as error:
+            if error.code != NOT_FOUND:  # already expired, or revoked by an earlier attempt
                 raise
 
 
@@ -141,7 +145,7 @@ def decode(field):
 
 
 def prefix_range(prefix):
-    """Key and range_end of all keys with a prefix: the end is the prefix with its last byte one higher."""
+    """Returns the key and range_end (the prefix with its last byte incremented) for a prefix."""
     key = prefix.encode().rstrip(b"\xff")
     end = key[:-1] + bytes([key[-1] + 1])
     return {"key": encode(prefix), "range_end": base64.b64encode(end).decode()}

@@ -1,12 +1,14 @@
 #!/usr/bin/env python3
-"""A lock that guards something outside etcd: lock.py ENDPOINTS NAME STORE TEXT
+"""A lock that protects a resource outside etcd: lock.py ENDPOINTS NAME STORE TEXT
 
-Takes the lock NAME, waits for Enter (the work), writes TEXT to the file STORE, gives the lock back. Prints `locked NAME, token T`,
-then `wrote TEXT` or `refused: ...` (and ends with code 1), then `unlocked`.
+Acquires the lock NAME, waits for Enter to simulate work, writes TEXT to the file STORE, and
+releases the lock. Prints `locked NAME, token T`, `wrote TEXT` and `unlocked`. If the store rejects
+the write, prints `refused: ...` and exits with code 1.
 
-No lock service can promise that two holders never overlap: a holder that stands still (a full disk, a paused machine) longer than
-its lease lives wakes up and still believes that it holds the lock. So every write carries a *fencing token* that grows from holder
-to holder, and the store refuses a token that is smaller than one it has seen.
+No lock service can guarantee that holders never overlap. A holder that stalls for longer than its
+lease TTL, for example on a paused machine, resumes without knowing that it lost the lock. Every
+write therefore carries a fencing token that increases with each holder, and the store rejects
+tokens lower than the highest it has seen.
 """
 
 import fcntl
@@ -15,7 +17,7 @@ import sys
 
 from etcd import Etcd, Lease, encode
 
-TTL = 60  # seconds that a holder may be silent before the lock is given to the next one
+TTL = 60  # seconds without a keepalive before the lock is released
 
 
 class Stale(Exception):
@@ -23,12 +25,13 @@ class Stale(Exception):
 
 
 def write(store, token, text):
-    """A store that others write, too: a file with the largest token seen in its first line and the text in its second.
-
-    It stands for a database, a disk or a service of yours. What matters: comparing and writing are one step.
+    """Updates the shared store: a file with the highest token seen on its first line and the text
+    on its second. The file represents your database, disk or service. The token check and the write
+    must be atomic.
     """
     with os.fdopen(os.open(store, os.O_RDWR | os.O_CREAT, 0o666), "r+") as file:
-        # Held until the file is closed. It makes this one step; it is not the lock of the example.
+        # This file lock, held until the file is closed, makes the check and the write atomic. It is
+        # unrelated to the etcd lock.
         fcntl.flock(file, fcntl.LOCK_EX)
         seen = int(file.readline() or 0)
         if token < seen:
@@ -45,26 +48,29 @@ def main():
         sys.exit("usage: lock.py ENDPOINTS NAME STORE TEXT")
     endpoints, name, store, text = sys.argv[1:]
     etcd = Etcd(endpoints)
-    # Renewed while we work. That it ran out is no reason to stop in the middle: the store knows.
+    # The lease is renewed in the background. There is no need to abort if it expires, because the
+    # store checks the fencing token.
     lease = Lease(etcd, TTL)
-    # The answer comes when we hold the lock. Our place in the queue has the lease's name, so asking again takes no second one.
-    key = etcd.again("/v3/lock/lock", {"name": encode(name), "lease": lease.id}, timeout=None)["key"]
-    # The revision at which the lock's key was created. Holders are served in this order, so it only grows; and every language can
-    # read it, so all have the same tokens.
-    found = etcd.again("/v3/kv/range", {"key": key}).get("kvs")
+    # Blocks until the lock is acquired. Retrying is safe because the lock key is named after the
+    # lease.
+    key = etcd.retry("/v3/lock/lock", {"name": encode(name), "lease": lease.id}, timeout=None)["key"]
+    # The fencing token is the create revision of the lock key. It always increases because waiters
+    # acquire the lock in that order, and clients in every language can read it.
+    found = etcd.retry("/v3/kv/range", {"key": key}).get("kvs")
     if not found:
-        sys.exit("the lease ran out")
+        sys.exit("the lease expired")
     token = int(found[0]["create_revision"])
     print(f"locked {name}, token {token}", flush=True)
     sys.stdin.readline()
-    # Asking etcd "do I still hold it?" here would prove nothing: we could stand still right after the answer.
+    # Checking lock ownership here would not help, because the process could stall right after the
+    # check.
     try:
         write(store, token, text)
     except Stale as refused:
         print(f"refused: {refused}", flush=True)
         sys.exit(1)
     print("wrote", text, flush=True)
-    etcd.again("/v3/lock/unlock", {"key": key})  # deleting the key twice does no harm
+    etcd.retry("/v3/lock/unlock", {"key": key})  # idempotent
     lease.revoke()
     print("unlocked", flush=True)
 

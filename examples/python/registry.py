@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Where a service is to be found: registry.py ENDPOINTS SERVICE [NAME ADDRESS]
+"""Service registration and discovery: registry.py ENDPOINTS SERVICE [NAME ADDRESS]
 
-With a name: registers an instance for as long as this runs, prints `registered NAME ADDRESS`, and takes it back when Enter is
-pressed (`deregistered`). Without: prints `+ NAME ADDRESS` and `- NAME`, first for all that are there, then as they come and go.
+With NAME and ADDRESS, registers an instance and prints `registered NAME ADDRESS`, then removes it
+on Enter and prints `deregistered`. Without them, prints `+ NAME ADDRESS` for each existing or new
+instance and `- NAME` for each removed one.
 
-Keys and values are those of etcd's Go client (naming/endpoints), by which gRPC finds addresses:
+Keys and values use the format of the Go client's gRPC resolver (naming/endpoints):
     SERVICE/NAME = {"Op":0,"Addr":"ADDRESS","Metadata":null}
 """
 
@@ -13,13 +14,13 @@ import sys
 import threading
 import time
 
-from etcd import BROKEN, Etcd, Lease, Refused, decode, encode, prefix_range
+from etcd import CONNECTION_ERRORS, Etcd, Lease, RpcError, decode, encode, prefix_range
 
-TTL = 15  # seconds until an instance that died without a word is forgotten
+TTL = 15  # seconds until the registration of a crashed instance expires
 
 
 def stay_registered(etcd, service, name, address):
-    """Registers; again whenever the lease is lost; until Enter is pressed."""
+    """Registers the instance until Enter is pressed, re-registering if the lease is lost."""
     changed = threading.Event()
     enter = threading.Event()
 
@@ -33,12 +34,12 @@ def stay_registered(etcd, service, name, address):
     while True:
         changed.clear()
         lease = Lease(etcd, TTL, changed.set)
-        # The same value at the same key: putting it twice does no harm. It is refused if the lease ran out meanwhile.
+        # This put is idempotent. It fails if the lease has already expired.
         put = {"key": encode(f"{service}/{name}"), "value": encode(value), "lease": lease.id}
         try:
-            etcd.again("/v3/kv/put", put)
+            etcd.retry("/v3/kv/put", put)
             print("registered", name, address, flush=True)
-        except Refused as error:
+        except RpcError as error:
             print(f"{error}; registering again", file=sys.stderr)
         if not enter.is_set():
             changed.wait()
@@ -49,15 +50,17 @@ def stay_registered(etcd, service, name, address):
 
 
 class Watcher:
-    """As in config_watch.py: read all, follow from there, read again where history was compacted."""
+    """Lists and watches instances, and lists again after a compaction, as in config_watch.py."""
 
     def __init__(self, etcd, service):
         self.etcd, self.prefix = etcd, service + "/"
-        self.known = {}  # what was printed last: name -> address
-        self.next = None  # the first revision that is not seen yet; None: all has to be read
+        self.known = {}  # last printed state: name -> address
+        self.next = None  # next revision to watch; None if a full read is needed
 
-    def note(self, kv):
-        """An endpoint that is there; without a value, or with one that is no endpoint's, one that is not."""
+    def update(self, kv):
+        """Records the endpoint in a key-value pair, or removes it if the value is missing or
+        invalid.
+        """
         name = decode(kv["key"]).removeprefix(self.prefix)
         try:
             address = json.loads(decode(kv.get("value", "")))["Addr"]
@@ -73,13 +76,13 @@ class Watcher:
             print("-", name, flush=True)
 
     def read(self):
-        answer = self.etcd.again("/v3/kv/range", prefix_range(self.prefix))
-        kvs = answer.get("kvs", [])
+        response = self.etcd.retry("/v3/kv/range", prefix_range(self.prefix))
+        kvs = response.get("kvs", [])
         for name in self.known.keys() - {decode(kv["key"]).removeprefix(self.prefix) for kv in kvs}:
             self.forget(name)
         for kv in kvs:
-            self.note(kv)
-        self.next = int(answer["header"]["revision"]) + 1
+            self.update(kv)
+        self.next = int(response["header"]["revision"]) + 1
 
     def follow(self):
         create = {**prefix_range(self.prefix), "start_revision": self.next, "progress_notify": True}
@@ -88,10 +91,10 @@ class Watcher:
                 self.next = None
                 return
             if result.get("canceled"):
-                raise Refused({"message": result.get("cancel_reason", "canceled")})
+                raise RpcError({"message": result.get("cancel_reason", "canceled")})
             events = result.get("events", [])
             for event in events:
-                self.note(event["kv"])  # that of a deletion has no value
+                self.update(event["kv"])  # a delete event has no value
                 self.next = int(event["kv"]["mod_revision"]) + 1
             if not events and not result.get("created"):
                 self.next = int(result["header"]["revision"]) + 1
@@ -102,7 +105,7 @@ class Watcher:
                 if self.next is None:
                     self.read()
                 self.follow()
-            except (Refused, *BROKEN) as error:
+            except (RpcError, *CONNECTION_ERRORS) as error:
                 print(f"{error}; watching again", file=sys.stderr)
                 self.etcd.next_endpoint()
                 time.sleep(1)

@@ -1,7 +1,7 @@
-// Configuration that is followed while it changes: config_watch ENDPOINTS PREFIX
+// Watches configuration under a prefix: config_watch ENDPOINTS PREFIX
 //
-// Prints `set KEY VALUE` and `deleted KEY`, first for what is there, then for every change, and `read at revision N` when all
-// was read. Runs until it is ended.
+// Prints `set KEY VALUE` and `deleted KEY` for the existing keys and then for every change. Prints
+// `read at revision N` after each full read. Runs until interrupted.
 package main
 
 import (
@@ -15,30 +15,30 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// follower is the configuration under a prefix, as far as it is known here.
-type follower struct {
+// watcher keeps a local copy of the configuration under a prefix.
+type watcher struct {
 	client *clientv3.Client
 	prefix string
-	// What was printed last.
+	// Last printed state.
 	known map[string]string
-	// The first revision that is not seen yet; 0: all has to be read.
+	// Next revision to watch, or 0 if a full read is needed.
 	next int64
 }
 
-func (f *follower) set(key, value string) {
-	f.known[key] = value
+func (w *watcher) set(key, value string) {
+	w.known[key] = value
 	fmt.Println("set", key, value)
 }
 
-func (f *follower) delete(key string) {
-	delete(f.known, key)
+func (w *watcher) delete(key string) {
+	delete(w.known, key)
 	fmt.Println("deleted", key)
 }
 
-// read reads all, and prints what differs from what is known. This is right the first time as well as later: what happened in
-// between shows in the difference.
-func (f *follower) read(ctx context.Context) error {
-	response, err := f.client.Get(ctx, f.prefix, clientv3.WithPrefix())
+// read fetches all keys and prints the differences from the known state. This handles both the
+// initial load and recovery after a compaction.
+func (w *watcher) read(ctx context.Context) error {
+	response, err := w.client.Get(ctx, w.prefix, clientv3.WithPrefix())
 	if err != nil {
 		return err
 	}
@@ -46,40 +46,41 @@ func (f *follower) read(ctx context.Context) error {
 	for _, kv := range response.Kvs {
 		found[string(kv.Key)] = true
 	}
-	for key := range f.known {
+	for key := range w.known {
 		if !found[key] {
-			f.delete(key)
+			w.delete(key)
 		}
 	}
 	for _, kv := range response.Kvs {
-		if value, ok := f.known[string(kv.Key)]; !ok || value != string(kv.Value) {
-			f.set(string(kv.Key), string(kv.Value))
+		if value, ok := w.known[string(kv.Key)]; !ok || value != string(kv.Value) {
+			w.set(string(kv.Key), string(kv.Value))
 		}
 	}
-	// Of the whole store, not of these keys: the watch has to begin right behind what was read.
-	f.next = response.Header.Revision + 1
+	// The header has the revision of the whole store. The watch must start right after it.
+	w.next = response.Header.Revision + 1
 	fmt.Println("read at revision", response.Header.Revision)
 	return nil
 }
 
-// follow follows from f.next, until history from there on is compacted or the server gives up.
-func (f *follower) follow(ctx context.Context) error {
-	// The watch, and what the client keeps for it, end with this function.
+// follow watches from w.next until that revision is compacted or the server cancels the watch.
+func (w *watcher) follow(ctx context.Context) error {
+	// Cancel the watch and release its client resources on return.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	if f.next == 0 {
-		if err := f.read(ctx); err != nil {
+	if w.next == 0 {
+		if err := w.read(ctx); err != nil {
 			return err
 		}
 	}
-	// A member that lost its cluster shall say so, rather than stay silent while the others go on.
+	// Requiring a leader makes a partitioned member close the stream instead of leaving it idle.
 	ctx = clientv3.WithRequireLeader(ctx)
-	// A broken connection is not seen here: the client opens another one behind the last revision that it handed over. Progress
-	// says now and then how far the store is, so that we never fall behind a compaction while nothing changes here.
-	for response := range f.client.Watch(ctx, f.prefix, clientv3.WithPrefix(), clientv3.WithRev(f.next), clientv3.WithProgressNotify()) {
+	// The client reconnects transparently and resumes after the last delivered revision. Progress
+	// notifications advance the resume revision while the prefix is idle, so that it does not fall
+	// behind a compaction.
+	for response := range w.client.Watch(ctx, w.prefix, clientv3.WithPrefix(), clientv3.WithRev(w.next), clientv3.WithProgressNotify()) {
 		if response.CompactRevision != 0 {
-			// What happened since is forgotten: only what is there now can be read.
-			f.next = 0
+			// History was compacted, so read all keys again.
+			w.next = 0
 			return nil
 		}
 		if err := response.Err(); err != nil {
@@ -87,14 +88,14 @@ func (f *follower) follow(ctx context.Context) error {
 		}
 		for _, event := range response.Events {
 			if event.Type == clientv3.EventTypeDelete {
-				f.delete(string(event.Kv.Key))
+				w.delete(string(event.Kv.Key))
 			} else {
-				f.set(string(event.Kv.Key), string(event.Kv.Value))
+				w.set(string(event.Kv.Key), string(event.Kv.Value))
 			}
-			f.next = event.Kv.ModRevision + 1
+			w.next = event.Kv.ModRevision + 1
 		}
 		if response.IsProgressNotify() {
-			f.next = response.Header.Revision + 1
+			w.next = response.Header.Revision + 1
 		}
 	}
 	return nil
@@ -109,11 +110,11 @@ func main() {
 		log.Fatal(err)
 	}
 	defer client.Close()
-	f := &follower{client: client, prefix: os.Args[2], known: make(map[string]string)}
+	w := &watcher{client: client, prefix: os.Args[2], known: make(map[string]string)}
 	for {
-		// Reading and watching change nothing: both may be repeated whatever the error was.
-		if err := f.follow(context.Background()); err != nil {
-			log.Printf("%v; going on from revision %d", err, f.next)
+		// Reads and watches have no side effects, so they are safe to retry after any error.
+		if err := w.follow(context.Background()); err != nil {
+			log.Printf("%v; resuming from revision %d", err, w.next)
 			time.Sleep(time.Second)
 		}
 	}

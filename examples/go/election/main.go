@@ -1,7 +1,8 @@
-// One of several is the leader: election ENDPOINTS NAME [CANDIDATE]
+// Leader election: election ENDPOINTS NAME [CANDIDATE]
 //
-// With a candidate: stands for election, prints `elected CANDIDATE` when it leads, waits for Enter, resigns (`resigned`). If its
-// session is lost it prints `lost` and ends at once. Without: prints `leader CANDIDATE` for each new leader, for ever.
+// With CANDIDATE, campaigns and prints `elected CANDIDATE` on winning, then resigns on Enter and
+// prints `resigned`. If the session is lost, prints `lost` and exits immediately. Without
+// CANDIDATE, prints `leader CANDIDATE` for each new leader until interrupted.
 package main
 
 import (
@@ -17,59 +18,60 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 )
 
-// Seconds that a leader may be silent before another one is elected.
+// Seconds without a keepalive before the leader is replaced.
 const ttl = 30
 
-func stand(client *clientv3.Client, name, candidate string) error {
+func runCandidate(client *clientv3.Client, name, candidate string) error {
 	session, err := concurrency.NewSession(client, concurrency.WithTTL(ttl))
 	if err != nil {
 		return err
 	}
-	ctx, leave := context.WithCancel(context.Background())
-	defer leave()
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
 	go func() {
 		<-session.Done()
 		if ctx.Err() != nil {
 			return
 		}
-		// A leader without a session is none: others may lead already. It must stop all that only a leader does; here, everything.
+		// Once the session is lost, another candidate may already be the leader. All leader-only
+		// work must stop, which here means exiting.
 		fmt.Println("lost")
 		os.Exit(1)
 	}()
 	election := concurrency.NewElection(session, name)
-	// Waits until all that stood before us are gone. A campaign that failed is not repeated: the session goes, and with it
-	// whatever place it had taken.
+	// Blocks until all earlier candidates are gone. A failed campaign is not retried. Any key that
+	// it created is deleted when the session expires.
 	if err := election.Campaign(ctx, candidate); err != nil {
 		return err
 	}
 	fmt.Println("elected", candidate)
-	// Enter, or the end of the input.
+	// Wait for Enter or EOF.
 	_, _ = bufio.NewReader(os.Stdin).ReadString('\n')
-	// The next one leads at once. Without this it would wait for the lease to run out.
+	// Resigning lets the next candidate take over without waiting for the lease to expire.
 	if err := election.Resign(ctx); err != nil {
 		return err
 	}
-	leave()
-	// If this fails the lease runs out by itself.
+	cancel()
+	// If this fails, the lease expires after its TTL.
 	_ = session.Close()
 	fmt.Println("resigned")
 	return nil
 }
 
-// observe ends when the client gave the watch up.
+// observe prints leader changes until the client closes the watch.
 func observe(client *clientv3.Client, name string, last *string) error {
 	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(context.Background()))
 	defer cancel()
-	// Only for reading: it gets no key, so its lease does not matter.
+	// An observer creates no key, so this session's lease is unused.
 	session, err := concurrency.NewSession(client, concurrency.WithTTL(ttl))
 	if err != nil {
 		return err
 	}
 	defer session.Close()
-	// The newest leader and what follows: one that led for a moment only may be left out.
+	// Observe reports the current leader and later ones, but may skip a short-lived leader.
 	for response := range concurrency.NewElection(session, name).Observe(ctx) {
 		kv := response.Kvs[0]
-		// After a reconnect the same leader is told once more.
+		// The current leader is reported again after a reconnect.
 		proposal := fmt.Sprintf("%s %d", kv.Key, kv.ModRevision)
 		if proposal != *last {
 			fmt.Println("leader", string(kv.Value))
@@ -89,14 +91,14 @@ func main() {
 	}
 	defer client.Close()
 	if len(os.Args) == 4 {
-		if err := stand(client, os.Args[2], os.Args[3]); err != nil {
+		if err := runCandidate(client, os.Args[2], os.Args[3]); err != nil {
 			log.Fatal(err)
 		}
 		return
 	}
 	last := ""
 	for {
-		// Observing changes nothing and may be repeated whatever the error was.
+		// Observing has no side effects, so it is safe to retry after any error.
 		if err := observe(client, os.Args[2], &last); err != nil {
 			log.Printf("%v; observing again", err)
 		}

@@ -1,11 +1,13 @@
-// A lock that guards something outside etcd: lock ENDPOINTS NAME STORE TEXT
+// A lock that protects a resource outside etcd: lock ENDPOINTS NAME STORE TEXT
 //
-// Takes the lock NAME, waits for Enter (the work), writes TEXT to the file STORE, gives the lock back. Prints `locked NAME, token
-// T`, then `wrote TEXT` or `refused: …` (and ends with code 1), then `unlocked`.
+// Acquires the lock NAME, waits for Enter to simulate work, writes TEXT to the file STORE, and
+// releases the lock. Prints `locked NAME, token T`, `wrote TEXT` and `unlocked`. If the store
+// rejects the write, prints `refused: ...` and exits with code 1.
 //
-// No lock service can promise that two holders never overlap: a holder that stands still (a full disk, a paused machine) longer
-// than its lease lives wakes up and still believes that it holds the lock. So every write carries a *fencing token* that grows
-// from holder to holder, and the store refuses a token that is smaller than one it has seen.
+// No lock service can guarantee that holders never overlap. A holder that stalls for longer than
+// its lease TTL, for example on a paused machine, resumes without knowing that it lost the lock.
+// Every write therefore carries a fencing token that increases with each holder, and the store
+// rejects tokens lower than the highest it has seen.
 package main
 
 import (
@@ -22,19 +24,20 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 )
 
-// Seconds that a holder may be silent before the lock is given to the next one.
+// Seconds without a keepalive before the lock is released.
 const ttl = 60
 
-// write is a store that others write, too: a file with the largest token seen in its first line and the text in its second.
-//
-// It stands for a database, a disk or a service of yours. What matters: comparing and writing are one step.
+// write updates the shared store: a file with the highest token seen on its first line and the text
+// on its second. The file represents your database, disk or service. The token check and the write
+// must be atomic.
 func write(store string, token int64, text string) error {
 	file, err := os.OpenFile(store, os.O_RDWR|os.O_CREATE, 0o666)
 	if err != nil {
 		return err
 	}
 	defer file.Close()
-	// Held until the file is closed. It makes this one step; it is not the lock of the example.
+	// This file lock, held until the file is closed, makes the check and the write atomic. It is
+	// unrelated to the etcd lock.
 	if err := syscall.Flock(int(file.Fd()), syscall.LOCK_EX); err != nil {
 		return err
 	}
@@ -54,9 +57,9 @@ func write(store string, token int64, text string) error {
 	return file.Sync()
 }
 
-// tokenOf is the revision at which the lock's key was created. Holders are served in this order, so it only grows; and every
-// language can read it, so all have the same tokens.
-func tokenOf(ctx context.Context, client *clientv3.Client, mutex *concurrency.Mutex) (int64, error) {
+// fencingToken returns the create revision of the lock key. It always increases because waiters
+// acquire the lock in that order, and clients in every language can read it.
+func fencingToken(ctx context.Context, client *clientv3.Client, mutex *concurrency.Mutex) (int64, error) {
 	response, err := client.Get(ctx, mutex.Key())
 	if err != nil {
 		return 0, err
@@ -78,31 +81,33 @@ func main() {
 		log.Fatal(err)
 	}
 	defer client.Close()
-	// Its lease is renewed while we work. That it ran out (session.Done) is no reason to stop in the middle: the store knows.
+	// The lease is renewed in the background. There is no need to abort if it expires, because the
+	// store checks the fencing token.
 	session, err := concurrency.NewSession(client, concurrency.WithTTL(ttl))
 	if err != nil {
 		log.Fatal(err)
 	}
 	mutex := concurrency.NewMutex(session, name)
-	// After an error nobody knows whether our place in the queue was taken. It goes with the session; a second try with another
-	// session is always right, sending the same write again is not.
+	// After an error, the lock key may or may not exist. It is deleted when the session ends, so
+	// retry with a new session instead of resending the write.
 	if err := mutex.Lock(ctx); err != nil {
 		log.Fatal(err)
 	}
-	token, err := tokenOf(ctx, client, mutex)
+	token, err := fencingToken(ctx, client, mutex)
 	if err != nil {
 		log.Fatal(err)
 	}
 	fmt.Printf("locked %s, token %d\n", name, token)
-	// Enter, or the end of the input.
+	// Wait for Enter or EOF.
 	_, _ = bufio.NewReader(os.Stdin).ReadString('\n')
-	// Asking etcd "do I still hold it?" here would prove nothing: we could stand still right after the answer.
+	// Checking lock ownership here would not help, because the process could stall right after the
+	// check.
 	if err := write(store, token, text); err != nil {
 		fmt.Println("refused:", err)
 		os.Exit(1)
 	}
 	fmt.Println("wrote", text)
-	// If either fails the lease's end frees the lock, later.
+	// If these fail, the lock is released when the lease expires.
 	_ = mutex.Unlock(ctx)
 	_ = session.Close()
 	fmt.Println("unlocked")

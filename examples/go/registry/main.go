@@ -1,7 +1,8 @@
-// Where a service is to be found: registry ENDPOINTS SERVICE [NAME ADDRESS]
+// Service registration and discovery: registry ENDPOINTS SERVICE [NAME ADDRESS]
 //
-// With a name: registers an instance for as long as this runs, prints `registered NAME ADDRESS`, and takes it back when Enter is
-// pressed (`deregistered`). Without: prints `+ NAME ADDRESS` and `- NAME`, first for all that are there, then as they come and go.
+// With NAME and ADDRESS, registers an instance and prints `registered NAME ADDRESS`, then removes
+// it on Enter and prints `deregistered`. Without them, prints `+ NAME ADDRESS` for each existing or
+// new instance and `- NAME` for each removed one.
 package main
 
 import (
@@ -21,11 +22,11 @@ import (
 	"go.etcd.io/etcd/client/v3/naming/endpoints"
 )
 
-// Seconds until an instance that died without a word is forgotten.
+// Seconds until the registration of a crashed instance expires.
 const ttl = 15
 
-// register registers, and renews the lease until it is lost (then the caller begins anew) or Enter is pressed. Answers whether it
-// was.
+// register adds the instance and renews its lease until the lease is lost or Enter is pressed. It
+// reports whether Enter was pressed.
 func register(client *clientv3.Client, service, name, address string, enter <-chan struct{}) (bool, error) {
 	session, err := concurrency.NewSession(client, concurrency.WithTTL(ttl))
 	if err != nil {
@@ -38,7 +39,7 @@ func register(client *clientv3.Client, service, name, address string, enter <-ch
 	endpoint := endpoints.Endpoint{Addr: address}
 	err = manager.AddEndpoint(context.Background(), service+"/"+name, endpoint, clientv3.WithLease(session.Lease()))
 	if err != nil {
-		// Renewed for ever otherwise.
+		// Close the session, or its lease would be renewed forever.
 		_ = session.Close()
 		return false, err
 	}
@@ -47,7 +48,8 @@ func register(client *clientv3.Client, service, name, address string, enter <-ch
 	case <-session.Done():
 		return false, nil
 	case <-enter:
-		// The lease's end deletes the key, and nothing can put it back: a put with a lease that is gone is refused.
+		// Revoking the lease deletes the key. A delayed put cannot recreate it, because a put with
+		// a revoked lease fails.
 		return true, session.Close()
 	}
 }
@@ -55,7 +57,7 @@ func register(client *clientv3.Client, service, name, address string, enter <-ch
 func stayRegistered(client *clientv3.Client, service, name, address string) {
 	enter := make(chan struct{})
 	go func() {
-		// Enter, or the end of the input.
+		// Wait for Enter or EOF.
 		_, _ = bufio.NewReader(os.Stdin).ReadString('\n')
 		close(enter)
 	}()
@@ -65,29 +67,31 @@ func stayRegistered(client *clientv3.Client, service, name, address string) {
 			fmt.Println("deregistered")
 			return
 		}
-		// Registering puts the same value at the same key: doing it again, after whatever error, does no harm. A lease that an
-		// answer was lost for runs out by itself.
+		// Registration is idempotent, so it is safe to retry after any error. If a grant response
+		// is lost, the unused lease expires.
 		if err == nil {
-			err = errors.New("the lease ran out")
+			err = errors.New("the lease expired")
 		}
 		log.Printf("%v; registering again", err)
 		time.Sleep(time.Second)
 	}
 }
 
-// watcher reads all, follows from there, and reads again where history was compacted, as in config_watch. (The manager's own
-// NewWatchChannel is shorter. But it ends at a compaction, and does not say what went meanwhile.)
+// watcher lists and watches instances, and lists them again after a compaction, as in config_watch.
+// The manager's NewWatchChannel is simpler, but it stops at a compaction and does not report the
+// deletions that it missed.
 type watcher struct {
 	client *clientv3.Client
 	prefix string
-	// What was printed last.
+	// Last printed state.
 	known map[string]string
-	// The first revision that is not seen yet; 0: all has to be read.
+	// Next revision to watch, or 0 if a full read is needed.
 	next int64
 }
 
-// note notes a key: without a value, or with one that is no endpoint's, it is none.
-func (w *watcher) note(kv *mvccpb.KeyValue) {
+// update records the endpoint in a key-value pair, or removes it if the value is missing or
+// invalid.
+func (w *watcher) update(kv *mvccpb.KeyValue) {
 	name := strings.TrimPrefix(string(kv.Key), w.prefix)
 	var endpoint endpoints.Endpoint
 	if err := json.Unmarshal(kv.Value, &endpoint); err != nil || endpoint.Addr == "" {
@@ -120,7 +124,7 @@ func (w *watcher) read(ctx context.Context) error {
 		}
 	}
 	for _, kv := range response.Kvs {
-		w.note(kv)
+		w.update(kv)
 	}
 	w.next = response.Header.Revision + 1
 	return nil
@@ -143,7 +147,7 @@ func (w *watcher) follow(ctx context.Context) error {
 			return err
 		}
 		for _, event := range response.Events {
-			w.note(event.Kv)
+			w.update(event.Kv)
 			w.next = event.Kv.ModRevision + 1
 		}
 		if response.IsProgressNotify() {
