@@ -1,11 +1,13 @@
-# For scripts that run another project's tests against our members. Wants $server; gives $work (removed at the end, as the
-# members are), $etcdctl, and what follows. Sourced.
+# Helpers for scripts that run third-party tests against oxetcd. Set $server, then source this file.
+# It defines $work, $etcdctl and the functions below. On exit, it stops the members and removes
+# $work.
 work=$(mktemp -d)
 etcdctl=$(dirname "$server")/etcdctl
 pids=
 trap 'for pid in $pids; do kill "$pid" 2>/dev/null || true; done; rm -rf "$work"' EXIT
 
-# Free ports, fourteen: url N is one's address. Below those that outgoing connections get, since some are used minutes later.
+# Pick 14 free ports; `url N` prints the URL of the Nth. They are below the ephemeral range because
+# some are not bound until minutes later.
 ports=$(python3 -c 'import random, socket
 all = []
 while len(all) < 14:
@@ -33,7 +35,7 @@ until_true() {
     until "$@" >/dev/null 2>&1; do
         tries=$((tries - 1))
         if [ "$tries" -lt 0 ]; then
-            echo "in vain: $*" >&2
+            echo "timed out waiting for: $*" >&2
             tail -n 20 "$work"/*.log >&2
             exit 1
         fi

@@ -1,4 +1,5 @@
-// Writes the golden files beside it: what etcd's interval tree and Go's sort answer to drawn questions.
+// Generates the golden files in this directory by running etcd's interval tree and Go's sort on
+// pseudorandom inputs.
 // Run it in a module that requires go.etcd.io/etcd/pkg/v3 v3.7.1: go run golden.go DIRECTORY
 package main
 
@@ -11,14 +12,14 @@ import (
 	"go.etcd.io/etcd/pkg/v3/adt"
 )
 
-type draw uint64
+type rng uint64
 
-func (d *draw) below(n uint64) uint64 {
+func (d *rng) below(n uint64) uint64 {
 	*d = *d*6364136223846793005 + 1442695040888963407
 	return (uint64(*d) >> 33) % n
 }
 
-func (d *draw) key() []byte {
+func (d *rng) key() []byte {
 	k := make([]byte, d.below(3))
 	for i := range k {
 		k[i] = 'a' + byte(d.below(6))
@@ -28,7 +29,7 @@ func (d *draw) key() []byte {
 
 func intervals(w *bufio.Writer) {
 	for seed := uint64(1); seed <= 200; seed++ {
-		d := draw(seed)
+		d := rng(seed)
 		tree := adt.NewIntervalTree()
 		for n := 1 + d.below(40); n > 0; n-- {
 			begin := d.key()
@@ -59,7 +60,7 @@ func (s items) Swap(i, j int)      { s[i], s[j] = s[j], s[i] }
 func sorts(w *bufio.Writer) {
 	for seed := uint64(1); seed <= 300; seed++ {
 		length := seed * 2
-		d := draw(seed)
+		d := rng(seed)
 		var s items
 		for n := uint64(0); n < length; n++ {
 			s = append(s, [2]uint64{d.below(length/3 + 1), n})
