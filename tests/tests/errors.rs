@@ -20,14 +20,14 @@ const CREDENTIALS: [&str; 9] = [
     "crates/tls/src/client.rs",
     "crates/tls/src/files.rs",
     "crates/tls/src/material.rs",
-    "crates/tls/src/self_made.rs",
+    "crates/tls/src/self_signed.rs",
     "crates/tls/src/server.rs",
     "crates/tls/src/settings.rs",
     "crates/tls/src/x509/certificate.rs",
     "crates/tls/src/x509/crl.rs",
 ];
 /// Source file that translates the TLS library's errors into messages.
-const HANDSHAKES: &str = "crates/tls/src/words.rs";
+const HANDSHAKES: &str = "crates/tls/src/errors.rs";
 /// Source files with `Display` implementations of error types.
 const DISPLAYS: [&str; 2] = ["crates/wal/src/error.rs", "crates/bolt/src/error.rs"];
 

@@ -21,7 +21,7 @@ pub const ENTRIES: Target = Target {
         "api/wire.rs::decode_stored",
         "store/entry.rs::request",
         "store/entry.rs::check_entry",
-        "store/entry.rs::oldest_reader",
+        "store/entry.rs::min_etcd_version",
         "store/applied.rs::decode_kv",
         "store/auth/legacy.rs::base64",
     ],
@@ -59,7 +59,7 @@ pub const RECORDS: Target = Target {
     name: "stored-records",
     covers: &[
         "store/store.rs::open",
-        "store/store.rs::restore_small",
+        "store/store.rs::restore_metadata",
         "store/schema.rs::parse_revision",
         "store/auth/mod.rs::load",
     ],

@@ -53,9 +53,9 @@ pub const REQUESTS: Target = Target {
     name: "requests",
     covers: &[
         "api/wire.rs::decode",
-        "api/wire.rs::decode_by",
+        "api/wire.rs::decode_with_rules",
         "api/wire/normalize.rs::parse",
-        "rpc/methods.rs::everywhere",
+        "rpc/methods.rs::allow_on_learner",
         "store/validate.rs::check_txn",
         "server/member/admit.rs::admit",
     ],
@@ -337,7 +337,7 @@ fn steps(input: &[u8]) -> bool {
 
 pub const BOOT: Target = Target {
     name: "boot",
-    covers: &["server/member/boot.rs::identity", "server/member/boot.rs::check_torn", "server/member/roll.rs::take"],
+    covers: &["server/member/boot.rs::identity", "server/member/boot.rs::check_torn", "server/member/member_set.rs::apply"],
     corpus: || vec![directory().wal.clone()],
     fixup: Some(super::files::fix_wal_checksums),
     run: boot_from_wal,

@@ -54,7 +54,7 @@ pub const ENDPOINT_BODIES: Target = Target {
         "rpc/peer/endpoints.rs::parse_members",
         "rpc/peer/endpoints.rs::parse_hash_kv",
         "rpc/peer/endpoints.rs::parse_hash_kv_request",
-        "rpc/peer/probe.rs::clock",
+        "rpc/peer/probe.rs::parse_response",
     ],
     shape: Shape::Text(&[
         "{", "}", "[", "]", ":", ",", "\"", "null", "-1", "1e9", "\\u0000", "\\ud800", "true", "\"id\":",

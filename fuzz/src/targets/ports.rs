@@ -203,7 +203,7 @@ fn grpc_messages(input: &[u8]) -> bool {
 
 pub const GRPC_FIELDS: Target = Target {
     name: "grpc-fields",
-    covers: &["rpc/dispatch.rs::deadline", "rpc/dispatch.rs::grpc_content_type"],
+    covers: &["rpc/dispatch.rs::parse_grpc_timeout", "rpc/dispatch.rs::grpc_content_type"],
     shape: Shape::Text(&[
         "application/grpc",
         "+",
@@ -234,9 +234,9 @@ pub const GATEWAY_JSON: Target = Target {
     covers: &[
         "rpc/gateway/json.rs::decode_request",
         "rpc/gateway/json.rs::transcode",
-        "rpc/gateway/spelling.rs::respell",
-        "rpc/gateway/json.rs::encode_answer",
-        "rpc/gateway/mod.rs::decoded",
+        "rpc/gateway/normalize.rs::normalize_value",
+        "rpc/gateway/json.rs::encode_response",
+        "rpc/gateway/mod.rs::decode_json",
         "rpc/gateway/values.rs::scan",
     ],
     shape: Shape::Text(&[
@@ -343,12 +343,12 @@ pub const DEBUG_PAGES: Target = Target {
 pub const GRPC_CONNECTION: Target = Target {
     name: "grpc-connection",
     covers: &[
-        "rpc/methods.rs::everywhere",
+        "rpc/methods.rs::allow_on_learner",
         "rpc/streams.rs::forward",
-        "rpc/keepalive.rs::ask",
-        "rpc/services.rs::ask",
-        "rpc/slow.rs::figures",
-        "rpc/slow.rs::shown",
+        "rpc/keepalive.rs::submit",
+        "rpc/services.rs::request",
+        "rpc/slow_log.rs::request_stats",
+        "rpc/slow_log.rs::format_request",
         "rpc/gateway/websocket.rs::upgrade",
         "rpc/hpack.rs::decode_field",
         "rpc/hpack.rs::decode_integer",
@@ -565,7 +565,7 @@ impl Connector for FailingConnector {
 pub const REQUESTS: Target = Target {
     name: "peer-requests",
     covers: &[
-        "rpc/peer/receive.rs::decoded",
+        "rpc/peer/receive.rs::read_message",
         "rpc/peer/endpoints.rs::lease_lookup",
         "rpc/peer/endpoints.rs::lease_renewal",
         "rpc/peer/endpoints.rs::parse_decimal",
@@ -683,10 +683,10 @@ impl Connector for FixedResponseConnector {
 pub const RESPONSES: Target = Target {
     name: "peer-answers",
     covers: &[
-        "rpc/peer/ask.rs::lease_time_to_live",
-        "rpc/peer/ask.rs::renew_lease",
-        "rpc/peer/ask.rs::versions",
-        "rpc/peer/http.rs::whole",
+        "rpc/peer/client.rs::lease_time_to_live",
+        "rpc/peer/client.rs::renew_lease",
+        "rpc/peer/client.rs::versions",
+        "rpc/peer/http.rs::read_body",
     ],
     shape: Shape::Text(&[
         "\r\n",

@@ -67,7 +67,7 @@ fn command_line(input: &[u8]) -> bool {
 
 pub const CONFIG_FILE: Target = Target {
     name: "config-file",
-    covers: &["etcd/config/yaml.rs::read", "etcd/config/yaml.rs::read_given"],
+    covers: &["etcd/config/yaml.rs::read", "etcd/config/yaml.rs::read_with_sources"],
     shape: Shape::Text(&[
         ":",
         "\n",
@@ -230,7 +230,7 @@ const DNS_QUESTION: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x0c_etcd-server\x04
 
 pub const DNS_RESPONSES: Target = Target {
     name: "dns-answers",
-    covers: &["client/dns.rs::is_answer", "client/dns.rs::records"],
+    covers: &["client/dns.rs::is_response_to", "client/dns.rs::parse_records"],
     corpus: dns_corpus,
     fixup: Some(fix_question),
     run: |input| {
@@ -394,7 +394,7 @@ pub const DISCOVERY: Target = Target {
 
 pub const JWT: Target = Target {
     name: "signed-tokens",
-    covers: &["etcd/driver/auth/jwt.rs::object", "etcd/driver/auth/jwt.rs::user"],
+    covers: &["etcd/driver/auth/jwt.rs::decode_object", "etcd/driver/auth/jwt.rs::user"],
     corpus: token_corpus,
     run: tokens,
     ..EMPTY

@@ -182,7 +182,7 @@ fn restore_and_check(temp_dir: &TempDir, file: OsString, tool: impl Fn(&[&str], 
 
 pub const STORED_RECORD: Target = Target {
     name: "stored-entries",
-    covers: &["etcdutl/migrate.rs::needed_by_entry"],
+    covers: &["etcdutl/migrate.rs::min_version_for_entry"],
     shape: Shape::Proto(0),
     corpus: super::apply::requests,
     run: |input| {
@@ -194,7 +194,7 @@ pub const STORED_RECORD: Target = Target {
 
 pub const DATABASE_PAGES: Target = Target {
     name: "database-pages",
-    covers: &["etcdutl/dump/db.rs::opened"],
+    covers: &["etcdutl/dump/db.rs::open_db"],
     corpus: || vec![populated_db().to_vec()],
     fixup: Some(|input| super::files::fix_meta_checksums(input)),
     run: database_pages,
@@ -245,10 +245,10 @@ fn database_pages(input: &[u8]) -> bool {
 pub const DUMPED_RECORDS: Target = Target {
     name: "shown-records",
     covers: &[
-        "etcdutl/dump/records.rs::decoded",
+        "etcdutl/dump/records.rs::format_decoded",
         "etcdutl/dump/records.rs::message",
-        "etcdutl/standing.rs::member_of",
-        "etcdutl/dump/logs.rs::normal",
+        "etcdutl/member_state.rs::parse_member",
+        "etcdutl/dump/logs.rs::decode_normal_entry",
     ],
     shape: Shape::Proto(0),
     corpus: super::apply::requests,
@@ -267,12 +267,12 @@ pub const DUMPED_RECORDS: Target = Target {
 pub const MEMBER_DIRECTORY: Target = Target {
     name: "member-directory",
     covers: &[
-        "etcdutl/standing.rs::of",
-        "etcdutl/standing.rs::change",
-        "etcdutl/auth.rs::change",
-        "etcdutl/dump/logs.rs::head",
-        "etcdutl/dump/logs.rs::change",
-        "etcdutl/dump/logs.rs::record",
+        "etcdutl/member_state.rs::load",
+        "etcdutl/member_state.rs::apply_conf_change",
+        "etcdutl/auth.rs::plan_change",
+        "etcdutl/dump/logs.rs::read_entries",
+        "etcdutl/dump/logs.rs::format_conf_change",
+        "etcdutl/dump/logs.rs::format_record",
     ],
     corpus: super::files::member_wal,
     fixup: Some(super::files::fix_wal_checksums),
@@ -328,7 +328,7 @@ pub const TOOL_FLAGS: Target = Target {
 
 pub const METRICS: Target = Target {
     name: "metrics-text",
-    covers: &["etcdutl/dump/web.rs::whole", "etcdctl/metrics.rs::parse", "etcdctl/web.rs::parse"],
+    covers: &["etcdutl/dump/web.rs::decode_chunked", "etcdctl/metrics.rs::parse", "etcdctl/web.rs::parse"],
     shape: Shape::Text(&[
         "HTTP/1.1 200 OK\r\n",
         "Transfer-Encoding: chunked\r\n",
