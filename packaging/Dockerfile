@@ -1,11 +1,11 @@
 # Follows etcd's image layout (binaries in /usr/local/bin, no entrypoint) and includes /bin/sh and
 # mv.
 #   docker build -f packaging/Dockerfile -t etcd .
-# Without a daemon: cargo run -p xtask -- release image
+# Without a daemon: cargo run -p oxetcd-xtask -- release image
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN CARGO_PROFILE_RELEASE_STRIP=debuginfo cargo build --release --locked --bins -p etcd -p etcdctl -p etcdutl
+RUN CARGO_PROFILE_RELEASE_STRIP=debuginfo cargo build --release --locked --bins -p oxetcd-etcd -p oxetcd-etcdctl -p oxetcd-etcdutl
 
 FROM debian:bookworm-slim
 COPY --from=build /src/target/release/etcd /src/target/release/etcdctl /src/target/release/etcdutl /usr/local/bin/

@@ -1,14 +1,14 @@
 //! Project maintenance tasks that cargo alone cannot perform.
 //!
-//! `cargo run -p xtask -- protos` writes the protobuf messages into `crates/api/src/pb/`. They are checked in, so a
-//! user builds neither protoc nor a generator. `cargo run -p xtask -- protos --check` fails when the checked-in code
-//! is stale. There are no service stubs: `crates/rpc/src/methods.rs` is the table of methods.
+//! `cargo run -p oxetcd-xtask -- protos` writes the protobuf messages into `crates/core/api/src/pb/`. They are checked in, so a
+//! user builds neither protoc nor a generator. `cargo run -p oxetcd-xtask -- protos --check` fails when the checked-in code
+//! is stale. There are no service stubs: `crates/io/grpc/src/methods.rs` is the table of methods.
 //!
-//! `cargo run -p xtask -- docs` generates `docs/configuration.md`, `docs/etcd.conf.yml.sample` and the man pages from the flag and command tables. `docs --check` fails if one of them is stale.
+//! `cargo run -p oxetcd-xtask -- docs` generates `docs/configuration.md`, `docs/etcd.conf.yml.sample` and the man pages from the flag and command tables. `docs --check` fails if one of them is stale.
 //!
-//! `cargo run -p xtask -- dependencies` checks the licenses, sources and bans of everything in Cargo.lock.
+//! `cargo run -p oxetcd-xtask -- dependencies` checks the licenses, sources and bans of everything in Cargo.lock.
 //!
-//! `cargo run -p xtask -- release` builds the tarball, the Debian package and the container images. `train FILE` records the profile for their profile-guided optimization (PGO).
+//! `cargo run -p oxetcd-xtask -- release` builds the tarball, the Debian package and the container images. `train FILE` records the profile for their profile-guided optimization (PGO).
 
 mod dependencies;
 mod release;
@@ -63,7 +63,7 @@ fn main() -> ExitCode {
 
 /// Runs the documentation generators as subprocesses. Linking them into xtask would slow the build of every other task.
 fn docs(check: bool) -> Result<()> {
-    for (package, example) in [("etcd", "documents"), ("etcdctl", "manuals")] {
+    for (package, example) in [("oxetcd-server", "documents"), ("oxetcd-etcdctl", "manuals")] {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let mut command = std::process::Command::new(cargo);
         command.args(["run", "--quiet", "--locked", "-p", package, "--example", example, "--"]);
@@ -78,13 +78,13 @@ fn docs(check: bool) -> Result<()> {
 fn protos(check: bool) -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let fds = protox::compile(PROTOS, [root.join("proto")])?;
-    descriptors(fds.clone(), &root.join("crates/api/src/pb/descriptors.bin"), check)?;
+    descriptors(fds.clone(), &root.join("crates/core/api/src/pb/descriptors.bin"), check)?;
     let scratch = std::env::temp_dir().join(format!("oxetcd-protos-{}", std::process::id()));
     std::fs::create_dir_all(&scratch)?;
     let mut config = prost_build::Config::new();
     config.bytes(["."]).enable_type_names().out_dir(&scratch);
     config.compile_fds(fds)?;
-    let result = install(&scratch, &root.join("crates/api/src/pb"), check);
+    let result = install(&scratch, &root.join("crates/core/api/src/pb"), check);
     std::fs::remove_dir_all(&scratch)?;
     result
 }
@@ -96,7 +96,7 @@ fn descriptors(mut fds: prost_types::FileDescriptorSet, target: &Path, check: bo
     match check {
         false => std::fs::write(target, generated)?,
         true if std::fs::read(target).ok().as_ref() == Some(&generated) => {}
-        true => return Err(format!("{} is stale: run `cargo run -p xtask -- protos`", target.display()).into()),
+        true => return Err(format!("{} is stale: run `cargo run -p oxetcd-xtask -- protos`", target.display()).into()),
     }
     Ok(())
 }
@@ -116,7 +116,7 @@ fn install(from: &Path, to: &Path, check: bool) -> Result<()> {
         if !check {
             std::fs::write(&target, generated)?;
         } else if std::fs::read_to_string(&target).ok().as_deref() != Some(&generated) {
-            return Err(format!("{} is stale: run `cargo run -p xtask -- protos`", target.display()).into());
+            return Err(format!("{} is stale: run `cargo run -p oxetcd-xtask -- protos`", target.display()).into());
         }
     }
     Ok(())

@@ -148,7 +148,7 @@ impl Cause {
             io::ErrorKind::ConnectionRefused => Cause::Refused,
             io::ErrorKind::NotFound => Cause::NoSocket,
             io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable | io::ErrorKind::TimedOut => {
-                Cause::Unreachable(go::format_os_error(e))
+                Cause::Unreachable(gocompat::format_os_error(e))
             }
             _ => Cause::Other(e.to_string()),
         }

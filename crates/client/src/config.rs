@@ -114,7 +114,7 @@ impl Address {
         };
         // Go rejects `https://[127.0.0.1]:2379` since 1.25, but kubeadm's older probes use that form.
         let lenient = |_| rest.split('/').next().unwrap_or_default().to_owned();
-        Address::Tcp(go::Url::parse(endpoint).map_or_else(lenient, |url| url.host))
+        Address::Tcp(gocompat::Url::parse(endpoint).map_or_else(lenient, |url| url.host))
     }
 
     /// Returns the address without a scheme, as used in a gRPC target.
@@ -136,8 +136,8 @@ impl Address {
     /// without port and zone.
     pub fn server_name(&self) -> &str {
         let name = self.http_authority();
-        let host = go::split_host_port(name).map_or(name, |(host, _)| host);
-        go::without_zone(host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host))
+        let host = gocompat::split_host_port(name).map_or(name, |(host, _)| host);
+        gocompat::without_zone(host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host))
     }
 }
 

@@ -167,7 +167,7 @@ pub async fn dial(
         // A write failed, so the connection was dropped before the first read.
         Ok(Err(_)) => (format!("{NO_PREFACE}write: broken pipe"), Cause::Closed),
         Err(_) => {
-            let waited = go::format_duration(timeout);
+            let waited = gocompat::format_duration(timeout);
             let text = format!("{NO_PREFACE}read {local}->{peer}: no response within {waited}");
             (text, Cause::PrefaceTimeout(timeout))
         }
@@ -176,8 +176,8 @@ pub async fn dial(
 }
 
 fn endpoint(address: &Address, config: &Config) -> Endpoint {
-    let authority = match go::split_host_port(address.http_authority()) {
-        Some((host, port)) => go::join_host_port(go::without_zone(host), port),
+    let authority = match gocompat::split_host_port(address.http_authority()) {
+        Some((host, port)) => gocompat::join_host_port(gocompat::without_zone(host), port),
         None => address.http_authority().to_owned(),
     };
     // The name of a socket file may contain characters that an authority cannot.
@@ -202,8 +202,8 @@ fn keepalive(config: &Config) -> Option<(Duration, Duration)> {
 }
 
 /// Returns the proxy for `host:port`. grpc-go uses `HTTPS_PROXY` for plaintext connections too, and never `HTTP_PROXY`.
-fn proxy_for(authority: &str) -> Option<&'static go::Url> {
-    go::Proxies::from_env().select(true, authority)
+fn proxy_for(authority: &str) -> Option<&'static gocompat::Url> {
+    gocompat::Proxies::from_env().select(true, authority)
 }
 
 /// Opens a TCP connection to `host:port` by the same route as gRPC calls, which may be a tunnel through `HTTPS_PROXY`.
@@ -219,17 +219,17 @@ pub async fn connect_tcp(authority: &str) -> io::Result<TcpStream> {
 
 /// Resolves `host:port`. As in Go, any host may be in brackets and an empty host is this machine.
 async fn resolve(authority: &str) -> io::Result<Vec<SocketAddr>> {
-    let address = go::split_host_port(authority).and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
+    let address = gocompat::split_host_port(authority).and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
     Ok(match address {
         Some(("", port)) => tokio::net::lookup_host(("localhost", port)).await?.collect(),
-        Some((host, port)) => tokio::net::lookup_host((go::resolvable(host), port)).await?.collect(),
+        Some((host, port)) => tokio::net::lookup_host((gocompat::resolvable(host), port)).await?.collect(),
         None => tokio::net::lookup_host(authority).await?.collect(),
     })
 }
 
-async fn tunnel(proxy: &go::Url, authority: &str) -> io::Result<TcpStream> {
+async fn tunnel(proxy: &gocompat::Url, authority: &str) -> io::Result<TcpStream> {
     let (host, port) = proxy.host_and_port();
-    let address = go::join_host_port(host, if port.is_empty() { PROXY_PORT_DEFAULT } else { port });
+    let address = gocompat::join_host_port(host, if port.is_empty() { PROXY_PORT_DEFAULT } else { port });
     let connect = async {
         let mut stream = tls::dial(resolve(&address).await?, None).await?;
         tls::http_connect(&mut stream, proxy, authority).await.map(|()| stream)

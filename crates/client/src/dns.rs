@@ -76,7 +76,7 @@ impl From<io::Error> for QueryError {
     fn from(e: io::Error) -> QueryError {
         match e.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => QueryError::Failed("i/o timeout".into()),
-            _ => QueryError::Failed(go::format_os_error(&e)),
+            _ => QueryError::Failed(gocompat::format_os_error(&e)),
         }
     }
 }

@@ -59,7 +59,7 @@ impl Endpoint {
     /// Encodes the endpoint as JSON. The bytes match Go's, except for the digits of floating-point numbers.
     pub fn encode(&self) -> String {
         let metadata = escaped(&self.metadata.to_string());
-        format!("{{\"Op\":0,\"Addr\":{},\"Metadata\":{metadata}}}", go::json_string(&self.addr))
+        format!("{{\"Op\":0,\"Addr\":{},\"Metadata\":{metadata}}}", gocompat::json_string(&self.addr))
     }
 
     /// Parses an endpoint as Go's `json.Unmarshal` does: field names are case-insensitive, and missing or `null` fields are empty. The value of `Op` is unused. Returns `None` if `value` is invalid or has neither address nor metadata.

@@ -43,7 +43,7 @@ impl std::fmt::Display for SaveError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             SaveError::Rpc(e) => e.fmt(f),
-            SaveError::Io(e) => f.write_str(&go::format_os_error(e)),
+            SaveError::Io(e) => f.write_str(&gocompat::format_os_error(e)),
             // Keep Go's text, because scripts match on it.
             SaveError::MissingChecksum { bytes } => write!(f, "sha256 checksum not found [bytes: {bytes}]"),
             SaveError::ChecksumMismatch => {

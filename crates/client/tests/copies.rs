@@ -3,9 +3,9 @@
 use client::pb::etcdserverpb as pb;
 use client::pb::mvccpb::event::EventType;
 use client::{Client, Config, Mirror, SaveError};
-use oxetcd_tests::paths::oxetcd_binary;
-use oxetcd_tests::process::{Launch, Server};
-use oxetcd_tests::temp::TempDir;
+use oxetcd_e2e::paths::oxetcd_binary;
+use oxetcd_e2e::process::{Launch, Server};
+use oxetcd_e2e::temp::TempDir;
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 

@@ -6,9 +6,9 @@ use client::pb::etcdserverpb as pb;
 use client::pb::mvccpb::{Event, KeyValue};
 use client::{Client, Code, Config, Error, Session};
 use fake::{Action, FakeServer};
-use oxetcd_tests::paths::oxetcd_binary;
-use oxetcd_tests::process::Launch;
-use oxetcd_tests::temp::TempDir;
+use oxetcd_e2e::paths::oxetcd_binary;
+use oxetcd_e2e::process::Launch;
+use oxetcd_e2e::temp::TempDir;
 use prost::Message as _;
 use std::time::{Duration, Instant};
 

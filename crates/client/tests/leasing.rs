@@ -5,9 +5,9 @@
 use bytes::Bytes;
 use client::pb::etcdserverpb as pb;
 use client::{Client, Code, Config, Leasing, Limits};
-use oxetcd_tests::paths::{Reference, oxetcd_binary};
-use oxetcd_tests::process::{Launch, Proxy, Server};
-use oxetcd_tests::temp::TempDir;
+use oxetcd_e2e::paths::{Reference, oxetcd_binary};
+use oxetcd_e2e::process::{Launch, Proxy, Server};
+use oxetcd_e2e::temp::TempDir;
 use pb::request_op::Request as Op;
 use rustix::process::Signal;
 use std::sync::Arc;

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use client::pb::etcdserverpb as pb;
 use client::{Client, Config, Election, Error, Mutex, Session};
-use oxetcd_tests::paths::oxetcd_binary;
-use oxetcd_tests::process::{Launch, Server};
-use oxetcd_tests::temp::TempDir;
+use oxetcd_e2e::paths::oxetcd_binary;
+use oxetcd_e2e::process::{Launch, Server};
+use oxetcd_e2e::temp::TempDir;
 
 async fn serve(label: &str) -> (TempDir, Server, Client) {
     let dir = TempDir::new(label);

@@ -5,9 +5,9 @@ mod fake;
 use client::pb::etcdserverpb as pb;
 use client::{Client, Code, Config, Error};
 use fake::{Action, FakeServer};
-use oxetcd_tests::paths::oxetcd_binary;
-use oxetcd_tests::process::Launch;
-use oxetcd_tests::temp::TempDir;
+use oxetcd_e2e::paths::oxetcd_binary;
+use oxetcd_e2e::process::Launch;
+use oxetcd_e2e::temp::TempDir;
 use std::time::Duration;
 
 /// A write must not be retried, because the server may have applied it before it disconnected.

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use client::pb::etcdserverpb as pb;
 use client::{Client, Config, Error, Isolation};
 use fake::{Action, FakeServer};
-use oxetcd_tests::paths::oxetcd_binary;
-use oxetcd_tests::process::{Launch, Server};
-use oxetcd_tests::temp::TempDir;
+use oxetcd_e2e::paths::oxetcd_binary;
+use oxetcd_e2e::process::{Launch, Server};
+use oxetcd_e2e::temp::TempDir;
 use prost::Message as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -159,7 +159,7 @@ pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
     let c = std::env::var("CFLAGS").unwrap_or_default() + &remap_flags("-ffile-prefix-map");
     cargo.current_dir(root).args(["build", "--release", "--locked", "--target", target]);
     // Select all packages even when building one binary. A different feature set would change symbol names, which would no longer match the PGO profile.
-    cargo.args(NAMES.iter().flat_map(|name| ["-p", name]));
+    cargo.args(NAMES.iter().map(|name| format!("--package=oxetcd-{name}")));
     match pgo {
         Pgo::Generate => cargo.args(["--bin", "etcd"]).env("OXETCD_BUILD_COUNTS", "1"),
         Pgo::None | Pgo::Use(_) => cargo.args(NAMES.iter().flat_map(|name| ["--bin", name])),

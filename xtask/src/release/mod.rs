@@ -22,7 +22,7 @@ pub const USAGE: &str = "xtask release [tarball] [deb] [image] [--arch amd64|arm
                          [--bin-dir DIR | --profile FILE] [--busybox FILE | --rootfs FILE]";
 /// The etcd version that the release is compatible with. Included by path, because xtask generates code for the `api` crate and cannot depend on it.
 #[allow(dead_code, reason = "xtask uses only part of this module")]
-#[path = "../../../crates/api/src/version.rs"]
+#[path = "../../../crates/core/api/src/version.rs"]
 mod etcd_version;
 
 /// The command-line options of `xtask release`.

@@ -38,7 +38,7 @@ pub fn run(file: &Path) -> Result<()> {
     let target = binaries::target_dir(&root);
     let bench = target.join("release/oxetcd-bench");
     if !bench.is_file() {
-        return Err(format!("{} is missing: cargo build --release -p bench", bench.display()).into());
+        return Err(format!("{} is missing: cargo build --release -p oxetcd-bench", bench.display()).into());
     }
     // Check that the output is writable before minutes of work. Also remove any old profile, so that a failed run does not leave a stale one.
     let writable = std::fs::write(file, "").and_then(|()| std::fs::remove_file(file));

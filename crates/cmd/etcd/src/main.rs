@@ -1,0 +1,202 @@
+//! The `etcd` program.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe"))]
+
+use server::arch;
+use proxy::commands;
+use server::config::{self, Invocation, Config, LoadError, LoadedConfig};
+use server::runtime::ExitReason;
+use server::logging::{self, Level, LogRecord, Settings};
+use server::signals;
+use member::member::Verify;
+use std::process::ExitCode;
+
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+const EXIT_USAGE: u8 = 2;
+/// Exit code after a panic, the same as the Go runtime's.
+const EXIT_PANIC: i32 = 2;
+
+fn main() -> ExitCode {
+    let argv: Vec<String> = match std::env::args_os().map(std::ffi::OsString::into_string).collect() {
+        Ok(argv) => argv,
+        Err(arg) => return usage_error(&format!("argument {arg:?} is not UTF-8")),
+    };
+    if let Err(e) = signals::install() {
+        cli::eprint_line(format!("etcd: cannot set signal handlers: {e}"));
+        return ExitCode::FAILURE;
+    }
+    // Skip variables that are not UTF-8, because they cannot be etcd settings.
+    let mut env: Vec<(String, String)> =
+        std::env::vars_os().filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?))).collect();
+    let arch_record = match check_arch(&mut env) {
+        Ok(arch_record) => arch_record,
+        Err(error) => {
+            logging::init(&Settings::default()).expect("logging to stderr cannot fail to initialize");
+            error.log();
+            return ExitCode::FAILURE;
+        }
+    };
+    let args = argv.get(1..).unwrap_or_default();
+    if let Some("gateway" | "grpc-proxy") = args.first().map(String::as_str) {
+        return ExitCode::from(cli::run(&commands::PROGRAM, args.iter().map(Into::into).collect()));
+    }
+    #[cfg(feature = "failpoints")]
+    if let Err(e) = failpoint::start() {
+        print(&format!("{e}\n"));
+        return ExitCode::FAILURE;
+    }
+    let verify = take_verify(&mut env);
+    match config::load(args, &env) {
+        Invocation::Version => print(&version()),
+        Invocation::Help => {
+            cli::eprint_line(config::USAGE);
+            print(&config::flags_help())
+        }
+        Invocation::UsageError(text) => usage_error(&text),
+        Invocation::Run(mut loaded) => {
+            loaded.logs.splice(0..0, arch_record);
+            run(*loaded, verify)
+        }
+    }
+}
+
+/// Checks that the CPU architecture is supported. Removes `ETCD_UNSUPPORTED_ARCH` from `env` if it was used, so that it is not reported as unrecognized.
+fn check_arch(env: &mut Vec<(String, String)>) -> Result<Option<LogRecord>, LogRecord> {
+    let given = env.iter().position(|(name, _)| name == "ETCD_UNSUPPORTED_ARCH");
+    let arch_record = arch::check(arch::current(), given.map(|index| env[index].1.as_str()))?;
+    if let (Some(_), Some(index)) = (&arch_record, given) {
+        env.remove(index);
+    }
+    Ok(arch_record)
+}
+
+/// Parses `ETCD_VERIFY` and removes it from `env`. An invalid value is left in place, to be reported as an unrecognized variable.
+fn take_verify(env: &mut Vec<(String, String)>) -> Verify {
+    let found = env.iter().enumerate().filter(|(_, (name, _))| name == Verify::ENV_VAR);
+    match found.into_iter().find_map(|(index, (_, value))| Some((index, Verify::parse(value)?))) {
+        Some((index, verify)) => {
+            env.remove(index);
+            verify
+        }
+        None => Verify::default(),
+    }
+}
+
+/// Prints to stdout. If the pipe is closed, the process is terminated by SIGPIPE, like a Go program.
+fn print(text: &str) -> ExitCode {
+    if cli::print(text).is_err() {
+        cli::eprint_line("etcd: cannot write to standard output");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+fn usage_error(text: &str) -> ExitCode {
+    cli::eprint_line(format!("{text}\n{}", config::USAGE));
+    ExitCode::from(EXIT_USAGE)
+}
+
+/// Returns the `--version` output: Go etcd's four lines, followed by the oxetcd version.
+fn version() -> String {
+    let (os, arch) = (std::env::consts::OS, arch::current());
+    format!(
+        "etcd Version: {}\nGit SHA: {}\nGo Version: {}\nGo OS/Arch: {os}/{arch}\noxetcd {}\n",
+        api::version::SERVER,
+        "Not provided (this is oxetcd)",
+        "none (this is oxetcd, in Rust)",
+        env!("CARGO_PKG_VERSION")
+    )
+}
+
+fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
+    let LoadedConfig { config, mut logs, mut failure } = loaded;
+    if failure.is_none() {
+        failure = init_logging(&config).err();
+    }
+    match failure {
+        Some(LoadError::Usage(text)) => return usage_error(&text),
+        // The configured logger is not available, so report the error on stderr.
+        Some(_) => logging::init(&Settings::default()).expect("logging to stderr cannot fail to initialize"),
+        None => failure = config::validate(&config, &mut logs).err().map(LoadError::Verify),
+    }
+    std::panic::set_hook(Box::new(panic_hook));
+    logs.into_iter().for_each(|record| record.log());
+    if let Some(failure) = failure {
+        return report_load_error(failure);
+    }
+    LogRecord::new(Level::Info, "Running: ").with("args", grpc::command_line()).log();
+    match server::runtime::run(&config, verify) {
+        Ok(ExitReason::Signal(signal)) => exit_with_signal(signal),
+        // Exit successfully so that a supervisor does not restart a member that was removed from its cluster.
+        Ok(ExitReason::Removed) => ExitCode::SUCCESS,
+        Err(error) => {
+            LogRecord::new(Level::Fatal, "failed to start etcd").with_str("error", &error.to_string()).log();
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Logs a panic from any thread and exits, because the server cannot run correctly without that thread.
+fn panic_hook(panic: &std::panic::PanicHookInfo<'_>) {
+    let stack = std::backtrace::Backtrace::force_capture().to_string();
+    let record = LogRecord::new(Level::Panic, "the server panicked and is exiting; please report this bug with the preceding log");
+    record.with_str("error", &panic.to_string()).with_str("stacktrace", &stack).log();
+    std::process::exit(EXIT_PANIC);
+}
+
+fn init_logging(config: &Config) -> Result<(), LoadError> {
+    logging::init(&config::log_settings(config)?).map_err(LoadError::Verify)
+}
+
+fn report_load_error(failure: LoadError) -> ExitCode {
+    match failure {
+        LoadError::Verify(text) => LogRecord::new(Level::Warn, "failed to verify flags").with_str("error", &text).log(),
+        LoadError::Conflict { variable } => {
+            LogRecord::new(Level::Fatal, LoadError::CONFLICT).with_str("environment-variable", &variable).log();
+        }
+        LoadError::Print(text) | LoadError::Usage(text) => cli::eprint_line(text),
+    }
+    ExitCode::FAILURE
+}
+
+/// Re-raises the shutdown signal so that a shell or supervisor sees which signal stopped the member. PID 1 exits normally instead. So does the PGO-instrumented build (`xtask train`), which would otherwise not write its profile.
+fn exit_with_signal(signal: i32) -> ExitCode {
+    if std::process::id() != 1
+        // `black_box` keeps the control flow the same in instrumented and optimized builds, so that the PGO profile matches.
+        && std::hint::black_box(option_env!("OXETCD_BUILD_COUNTS")).is_none()
+        && let Err(e) = signal_hook::low_level::emulate_default_handler(signal)
+    {
+        cli::eprint_line(format!("etcd: failed to re-raise signal {signal}: {e}"));
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::Command;
+
+    /// Environment variable that is set when the test runs as a child process of itself.
+    const CHILD_ENV: &str = "OXETCD_TEST_INSIDE";
+
+    #[test]
+    fn panic_is_logged_and_exits_process() {
+        if std::env::var_os(CHILD_ENV).is_some() {
+            logging::init(&Settings::default()).expect("logging to stderr cannot fail to initialize");
+            std::panic::set_hook(Box::new(panic_hook));
+            // Panic on a background thread.
+            let result = std::thread::spawn(|| panic!("injected panic")).join();
+            panic!("process survived the panic: {result:?}");
+        }
+        let test = std::env::current_exe().expect("failed to locate the test binary");
+        let name = "tests::panic_is_logged_and_exits_process";
+        let mut child = Command::new(test);
+        let output = child.args([name, "--exact", "--nocapture"]).env(CHILD_ENV, "1").output().expect("failed to run the child process");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(EXIT_PANIC), "{stderr}");
+        let line = stderr.lines().find(|line| line.starts_with("{\"level\":\"panic\"")).expect("no panic record was logged");
+        assert!(line.contains("injected panic") && line.contains("\"stacktrace\":"), "{line}");
+    }
+}

@@ -1,0 +1,382 @@
+//! Cluster maintenance commands: `endpoint`, `member`, `alarm`, `defrag`, `move-leader` and `downgrade`.
+
+use crate::globals::Ctl;
+use crate::kv::rpc_error;
+use crate::log;
+use crate::output::{Output, Format, Health};
+use crate::progress::Progress;
+use api::pb::etcdserverpb as pb;
+use bytes::Bytes;
+use client::{Cause, Client, Error};
+use cli::{Call, Exit, Flag, Kind, print, print_line, eprint_line};
+
+use std::time::{Duration, Instant};
+
+/// The `--cluster` flag of `endpoint` and `defrag`.
+pub static CLUSTER_FLAG: &[Flag] = &[Flag::switch("cluster", "use all endpoints from the cluster member list")];
+/// Flags of `endpoint hashkv`.
+pub static HASHKV_FLAGS: &[Flag] =
+    &[Flag::new("rev", Kind::Int, "0", "maximum revision to hash (default: latest revision)")];
+/// Flags of `member add`.
+pub static MEMBER_ADD_FLAGS: &[Flag] = &[
+    Flag::new("peer-urls", Kind::Text, "", "comma separated peer URLs for the new member."),
+    Flag::switch("learner", "indicates if the new member is raft learner"),
+];
+/// Flags of `member update`.
+pub static MEMBER_UPDATE_FLAGS: &[Flag] =
+    &[Flag::new("peer-urls", Kind::Text, "", "comma separated peer URLs for the updated member.")];
+/// Flags of `member list`.
+pub static MEMBER_LIST_FLAGS: &[Flag] =
+    &[Flag::new("consistency", Kind::Text, "l", "Linearizable(l) or Serializable(s)")
+        .completions(&["l", "s"])];
+
+/// Returns the endpoints to query: those of all members with `--cluster`, otherwise the configured ones.
+fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
+    if !call.parsed.is_true("cluster") {
+        // Keep the user's spelling of the endpoints, unless they come from DNS discovery.
+        return Ok(match call.parsed.text("discovery-srv") {
+            "" => call.parsed.list("endpoints").to_vec(),
+            _ => ctl.client.endpoints().to_vec(),
+        });
+    }
+    let response = ctl
+        .block_on(ctl.timed().member_list(pb::MemberListRequest { linearizable: true }))
+        .map_err(|e| Exit::error(format!("failed to fetch endpoints from etcd cluster member list: {e}")))?;
+    Ok(response.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
+}
+
+/// Runs `endpoint health`.
+pub fn health(call: &mut Call) -> Result<(), Exit> {
+    let ctl = Ctl::open_lenient(call)?;
+    let list = endpoints(call, &ctl)?;
+    let client = ctl.client.with_observer(log::attempt_observer("client"));
+    let clients: Vec<_> = list.into_iter().map(|endpoint| (client.with_endpoint(&endpoint), endpoint)).collect();
+    let timeout = ctl.timeout();
+    let healths = ctl.block_on(async {
+        let (results, mut done) = tokio::sync::mpsc::channel(clients.len().max(1));
+        for (client, endpoint) in clients {
+            let results = results.clone();
+            tokio::spawn(async move {
+                // Cannot fail, because the receiver outlives all senders.
+                let _ = results.send(health_of(client, endpoint, timeout).await).await;
+            });
+        }
+        drop(results);
+        let mut healths = Vec::new();
+        while let Some(health) = done.recv().await {
+            healths.push(health);
+        }
+        healths
+    });
+    if ctl.display.format == Format::Simple {
+        show_healths(&healths)?;
+    } else {
+        ctl.display.print(Output::Health(&healths))?;
+    }
+    match healths.iter().all(|health| health.error.is_empty()) {
+        true => Ok(()),
+        false => Err(Exit::error("unhealthy cluster")),
+    }
+}
+
+fn show_healths(healths: &[Health]) -> Result<(), Exit> {
+    for health in healths {
+        let took = gocompat::format_duration(health.took);
+        let endpoint = &health.endpoint;
+        if health.error.is_empty() {
+            print_line(format!("{endpoint} is healthy: successfully committed proposal: took = {took}"))?;
+        } else {
+            eprint_line(format!("{endpoint} is unhealthy: failed to commit proposal: {}", health.error));
+        }
+    }
+    Ok(())
+}
+
+/// Checks an endpoint's health. A linearizable read proves that the member has a leader, and any active alarm makes it unhealthy.
+async fn health_of(client: Client, endpoint: String, timeout: Duration) -> Health {
+    let start = Instant::now();
+    let client = client.with_timeout(timeout);
+    let read = client.range(pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() }).await;
+    let took = start.elapsed();
+    let error = match read {
+        Err(e) if !e.is(&api::Error::PermissionDenied) => e.to_string(),
+        _ => active_alarms(&client).await,
+    };
+    Health { healthy: error.is_empty(), endpoint, took, error }
+}
+
+async fn active_alarms(client: &Client) -> String {
+    match client.alarm(pb::AlarmRequest::default()).await {
+        Ok(response) if response.alarms.is_empty() => String::new(),
+        Ok(response) => {
+            let name = |alarm: &pb::AlarmMember| match alarm.alarm() {
+                pb::AlarmType::None => "UNKNOWN ",
+                pb::AlarmType::Nospace => "NOSPACE ",
+                pb::AlarmType::Corrupt => "CORRUPT ",
+            };
+            if response.alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Nospace) {
+                client.record_failure(&Cause::rejected(&api::Error::NoSpace));
+            }
+            format!("Active Alarm(s): {}", response.alarms.iter().map(name).collect::<String>())
+        }
+        Err(_) => "Unable to fetch the alarm list".to_owned(),
+    }
+}
+
+/// Runs `endpoint status`.
+pub fn status(call: &mut Call) -> Result<(), Exit> {
+    let ctl = Ctl::open(call)?;
+    let mut responses = Vec::new();
+    let mut missing = false;
+    for endpoint in endpoints(call, &ctl)? {
+        let client = ctl.client.with_endpoint(&endpoint).with_timeout(ctl.timeout());
+        match ctl.block_on(client.status(pb::StatusRequest {})) {
+            Ok(response) => responses.push((endpoint, response)),
+            Err(e) => {
+                eprint_line(format!("Failed to get the status of endpoint {endpoint} ({e})"));
+                missing = true;
+            }
+        }
+    }
+    ctl.display.print(Output::Status(&responses))?;
+    if missing { Err(Exit::code(1)) } else { Ok(()) }
+}
+
+/// Runs `endpoint hashkv`.
+pub fn hash_kv(call: &mut Call) -> Result<(), Exit> {
+    let ctl = Ctl::open(call)?;
+    let request = pb::HashKvRequest { revision: call.parsed.int("rev") };
+    let mut responses = Vec::new();
+    let mut last_error: Option<Error> = None;
+    for endpoint in endpoints(call, &ctl)? {
+        let client = ctl.client.with_endpoint(&endpoint).with_timeout(ctl.timeout());
+        match ctl.block_on(client.hash_kv(request)) {
+            Ok(response) => responses.push((endpoint, response)),
+            Err(e) => {
+                eprint_line(format!("Failed to get the hash of endpoint {endpoint} ({e})"));
+                last_error = Some(e);
+            }
+        }
+    }
+    ctl.display.print(Output::HashKv(&responses))?;
+    last_error.map_or(Ok(()), |e| Err(rpc_error(e)))
+}
+
+/// Runs `defrag`.
+pub fn defrag(call: &mut Call) -> Result<(), Exit> {
+    let ctl = Ctl::open(call)?;
+    let (mut failures, mut progress) = (false, Progress::new());
+    let all = endpoints(call, &ctl)?;
+    for (n, endpoint) in all.iter().enumerate() {
+        let client = ctl.client.with_endpoint(endpoint).with_timeout(ctl.timeout());
+        let start = Instant::now();
+        progress.update_now(|| format!("defragmenting {endpoint} ({} of {})", n + 1, all.len()));
+        let outcome = ctl.block_on(client.defragment(pb::DefragmentRequest {}));
+        progress.clear();
+        let took = gocompat::format_duration(start.elapsed());
+        match outcome {
+            Ok(_) => print_line(format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))?,
+            Err(e) => {
+                eprint_line(format!("Failed to defragment etcd member[{endpoint}]. took {took}. ({e})"));
+                failures = true;
+            }
+        }
+    }
+    if failures { Err(Exit::code(1)) } else { Ok(()) }
+}
+
+fn no_arguments(call: &Call, command: &str) -> Result<(), Exit> {
+    match call.args().is_empty() {
+        true => Ok(()),
+        false => Err(Exit::arguments(format!("{command} command accepts no arguments"))),
+    }
+}
+
+/// Runs `alarm list`.
+pub fn alarm_list(call: &mut Call) -> Result<(), Exit> {
+    no_arguments(call, "alarm list")?;
+    let ctl = Ctl::open(call)?;
+    let response = ctl.block_on(ctl.timed().alarm(pb::AlarmRequest::default())).map_err(rpc_error)?;
+    ctl.display.print(Output::Alarm(&response))
+}
+
+/// Runs `alarm disarm`, which lists the active alarms and deactivates each one.
+pub fn alarm_disarm(call: &mut Call) -> Result<(), Exit> {
+    no_arguments(call, "alarm disarm")?;
+    let ctl = Ctl::open(call)?;
+    let client = ctl.timed();
+    let disarmed = ctl.block_on(async {
+        let mut disarmed = pb::AlarmResponse::default();
+        for alarm in client.alarm(pb::AlarmRequest::default()).await?.alarms {
+            let request = pb::AlarmRequest {
+                action: pb::alarm_request::AlarmAction::Deactivate as i32,
+                member_id: alarm.member_id,
+                alarm: alarm.alarm,
+            };
+            disarmed.alarms.extend(client.alarm(request).await?.alarms);
+        }
+        Ok(disarmed)
+    });
+    ctl.display.print(Output::Alarm(&disarmed.map_err(rpc_error)?))
+}
+
+fn member_id(arg: &str) -> Result<u64, Exit> {
+    gocompat::parse_uint(arg, 16, 64).map_err(|e| Exit::arguments(format!("bad member ID arg ({e}), expecting ID in Hex")))
+}
+
+fn peer_urls(call: &Call) -> Result<Vec<String>, Exit> {
+    match call.parsed.text("peer-urls") {
+        "" => Err(Exit::arguments("member peer urls not provided")),
+        urls => Ok(urls.split(',').map(str::to_owned).collect()),
+    }
+}
+
+/// Runs `member list`.
+pub fn member_list(call: &mut Call) -> Result<(), Exit> {
+    let linearizable = match call.parsed.text("consistency") {
+        "l" => true,
+        "s" => false,
+        other => return Err(Exit::feature(format!("unknown consistency flag {}", gocompat::quote(other)))),
+    };
+    let ctl = Ctl::open(call)?;
+    let response = ctl.block_on(ctl.timed().member_list(pb::MemberListRequest { linearizable })).map_err(rpc_error)?;
+    ctl.display.print(Output::Members(&response))
+}
+
+/// Runs `member add NAME --peer-urls=…`.
+pub fn member_add(call: &mut Call) -> Result<(), Exit> {
+    match call.args().len() {
+        0 => return Err(Exit::arguments("member name not provided")),
+        1 => {}
+        count => {
+            let urls = (0..count).map(|at| call.arg(at)).filter(|arg| arg.to_lowercase().starts_with("http"));
+            let hints: String = urls.map(|url| format!(", did you mean --peer-urls={url}")).collect();
+            return Err(Exit::arguments(format!("too many arguments{hints}")));
+        }
+    }
+    let urls = peer_urls(call)?;
+    let name = call.arg(0);
+    let is_learner = call.parsed.is_true("learner");
+    let ctl = Ctl::open(call)?;
+    gocompat::MemberUrl::parse_all(&urls).map_err(Exit::error)?;
+    let request = pb::MemberAddRequest { peer_ur_ls: urls, is_learner };
+    let response = ctl.block_on(ctl.timed().member_add(request)).map_err(rpc_error)?;
+    ctl.display.print(Output::MemberAdd(&response))?;
+    if ctl.display.format == Format::Simple {
+        print(new_member_env(&response, &name, call.parsed.text("peer-urls")))?;
+    }
+    Ok(())
+}
+
+/// Returns the environment variables with which to start the new member.
+fn new_member_env(response: &pb::MemberAddResponse, name: &str, urls: &str) -> String {
+    let new = response.member.as_ref().map_or(0, |member| member.id);
+    let cluster: Vec<String> = response
+        .members
+        .iter()
+        .flat_map(|member| {
+            let name = if member.id == new { name } else { member.name.as_str() };
+            member.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
+        })
+        .collect();
+    let quoted = |text: &str| gocompat::quote(text);
+    format!(
+        "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
+        quoted(name),
+        quoted(&cluster.join(",")),
+        quoted(urls)
+    )
+}
+
+/// Runs `member remove ID`.
+pub fn member_remove(call: &mut Call) -> Result<(), Exit> {
+    if call.args().len() != 1 {
+        return Err(Exit::arguments("member ID is not provided"));
+    }
+    let id = member_id(&call.arg(0))?;
+    let ctl = Ctl::open(call)?;
+    let response = ctl.block_on(ctl.timed().member_remove(pb::MemberRemoveRequest { id })).map_err(rpc_error)?;
+    ctl.display.print(Output::MemberRemove(id, &response))
+}
+
+/// Runs `member update ID --peer-urls=…`.
+pub fn member_update(call: &mut Call) -> Result<(), Exit> {
+    if call.args().len() != 1 {
+        return Err(Exit::arguments("member ID is not provided"));
+    }
+    let id = member_id(&call.arg(0))?;
+    let peer_ur_ls = peer_urls(call)?;
+    let ctl = Ctl::open(call)?;
+    gocompat::MemberUrl::parse_all(&peer_ur_ls).map_err(Exit::error)?;
+    let request = pb::MemberUpdateRequest { id, peer_ur_ls };
+    let response = ctl.block_on(ctl.timed().member_update(request)).map_err(rpc_error)?;
+    ctl.display.print(Output::MemberUpdate(id, &response))
+}
+
+/// Runs `member promote ID`.
+pub fn member_promote(call: &mut Call) -> Result<(), Exit> {
+    if call.args().len() != 1 {
+        return Err(Exit::arguments("member ID is not provided"));
+    }
+    let id = member_id(&call.arg(0))?;
+    let ctl = Ctl::open(call)?;
+    let response = ctl.block_on(ctl.timed().member_promote(pb::MemberPromoteRequest { id })).map_err(rpc_error)?;
+    ctl.display.print(Output::MemberPromote(id, &response))
+}
+
+/// Runs `move-leader ID`. Finds the leader among the endpoints and sends the request to it.
+pub fn move_leader(call: &mut Call) -> Result<(), Exit> {
+    if call.args().len() != 1 {
+        return Err(Exit::arguments("move-leader command needs 1 argument"));
+    }
+    let target_id = gocompat::parse_uint(&call.arg(0), 16, 64).map_err(Exit::arguments)?;
+    let ctl = Ctl::open(call)?;
+    // All requests share one deadline.
+    let timed = ctl.timed();
+    for endpoint in timed.endpoints() {
+        let client = timed.with_endpoint(endpoint);
+        let status = ctl.block_on(client.status(pb::StatusRequest {})).map_err(rpc_error)?;
+        let member = status.header.map_or(0, |header| header.member_id);
+        if member == status.leader {
+            let response = ctl.block_on(client.move_leader(pb::MoveLeaderRequest { target_id })).map_err(rpc_error)?;
+            return ctl.display.print(Output::MoveLeader(status.leader, target_id, &response));
+        }
+    }
+    Err(Exit::arguments(format!("no leader endpoint given at [{}]", timed.endpoints().join(" "))))
+}
+
+/// Runs `downgrade validate VERSION`.
+pub fn downgrade_validate(call: &mut Call) -> Result<(), Exit> {
+    downgrade(call, "validate", pb::downgrade_request::DowngradeAction::Validate, true)
+}
+
+/// Runs `downgrade enable VERSION`.
+pub fn downgrade_enable(call: &mut Call) -> Result<(), Exit> {
+    downgrade(call, "enable", pb::downgrade_request::DowngradeAction::Enable, true)
+}
+
+/// Runs `downgrade cancel`.
+pub fn downgrade_cancel(call: &mut Call) -> Result<(), Exit> {
+    downgrade(call, "cancel", pb::downgrade_request::DowngradeAction::Cancel, false)
+}
+
+fn downgrade(
+    call: &mut Call,
+    action_name: &str,
+    action: pb::downgrade_request::DowngradeAction,
+    takes_version: bool,
+) -> Result<(), Exit> {
+    let version = if takes_version { call.arg(0) } else { String::new() };
+    if takes_version {
+        match call.args().len() {
+            0 => return Err(Exit::arguments("TARGET_VERSION not provided")),
+            1 if version.is_empty() => return Err(Exit::arguments("target version not provided")),
+            1 => {}
+            _ => return Err(Exit::arguments("too many arguments")),
+        }
+    }
+    let ctl = Ctl::open(call)?;
+    let request = pb::DowngradeRequest { action: action as i32, version };
+    let response = ctl.block_on(ctl.timed().downgrade(request)).map_err(rpc_error)?;
+    ctl.display.print(Output::Downgrade(action_name, &response))
+}

@@ -1,0 +1,535 @@
+//! The etcdctl command tree and its help texts.
+
+use crate::{auth, check, cluster, concurrency, doctor, globals, kv, lease, mirror, snapshot, top, txn, watch};
+use cli::{Call, Command, Exit, Program, completion, flag_usages, help_command, print, print_line};
+
+const KEYS: &str = "Key-value commands";
+const CLUSTER: &str = "Cluster maintenance commands";
+const CONCURRENCY: &str = "Concurrency commands";
+const AUTHENTICATION: &str = "Authentication commands";
+const UTILITY: &str = "Utility commands";
+
+/// Definition of the `etcdctl` program.
+pub static PROGRAM: Program = Program {
+    root: Command {
+        usage: "etcdctl",
+        long: "A simple command line client for etcd3.",
+        persistent: globals::FLAGS,
+        commands: COMMANDS,
+        ..Command::EMPTY
+    },
+    groups: &[KEYS, CLUSTER, CONCURRENCY, AUTHENTICATION, UTILITY],
+    help_footer: "Use \"etcdctl options\" for a list of global command-line options (applies to all commands).",
+    repeats_errors: cli::RepeatError::Never,
+    removed: REMOVED,
+};
+
+/// Removed commands and flags, each with its replacement. They belong to the v2 API or were otherwise dropped in etcd 3.6.
+const REMOVED: &[(&str, &str)] = &[
+    ("ls", "etcdctl get --prefix --keys-only KEY"),
+    ("set", "etcdctl put KEY VALUE"),
+    ("update", "etcdctl put KEY VALUE"),
+    ("mk", "etcdctl txn, with the comparison ver(\"KEY\") = \"0\" and the request put KEY VALUE"),
+    ("rm", "etcdctl del KEY, with --prefix to delete recursively"),
+    ("mkdir", "nothing: the v3 API has no directories"),
+    ("rmdir", "etcdctl del --prefix DIRECTORY/"),
+    ("setdir", "nothing: the v3 API has no directories"),
+    ("updatedir", "nothing: the v3 API has no directories"),
+    ("exec-watch", "etcdctl watch KEY -- COMMAND"),
+    ("cluster-health", "etcdctl endpoint health --cluster"),
+    ("backup", "etcdctl snapshot save FILE"),
+    ("import", "etcdctl put, once per key"),
+    ("migrate", "etcdutl migrate, for v3 data directories"),
+    ("--endpoint", "--endpoints"),
+    ("--peers", "--endpoints"),
+    ("-C", "--endpoints"),
+    ("--output", "--write-out, or -w"),
+    ("-o", "--write-out, or -w"),
+    ("--username", "--user"),
+    ("-u", "--user"),
+    ("--timeout", "--dial-timeout"),
+    ("--total-timeout", "--command-timeout"),
+    ("--no-sync", "nothing: etcdctl only contacts the given endpoints"),
+    ("-D", "--discovery-srv, or -d"),
+    ("--version", "etcdctl version"),
+    ("-v", "etcdctl version"),
+    ("user grant-role --roles", "etcdctl user grant-role USER ROLE"),
+    ("user revoke-role --roles", "etcdctl user revoke-role USER ROLE"),
+    ("role grant-permission --path", "etcdctl role grant-permission ROLE read|write|readwrite KEY"),
+    ("role revoke-permission --path", "etcdctl role revoke-permission ROLE KEY"),
+    ("defrag --data-dir", "etcdutl defrag --data-dir DIRECTORY, with the member stopped"),
+    ("--recursive", "--prefix"),
+    ("-r", "--prefix"),
+    ("--quorum", QUORUM_HINT),
+    ("-q", QUORUM_HINT),
+    ("--sort", "--order=ASCEND with --sort-by (results are sorted by key by default)"),
+    ("--forever", FOREVER_HINT),
+    ("-f", FOREVER_HINT),
+    ("--after-index", "--rev=REVISION, the first revision to report"),
+];
+const QUORUM_HINT: &str = "nothing: reads are linearizable unless --consistency=s is given";
+const FOREVER_HINT: &str = "nothing: a watch runs until it is interrupted";
+
+const COMMANDS: &[Command] = &[
+    Command {
+        usage: "get [options] <key> [range_end]",
+        short: "Gets the key or a range of keys",
+        group: KEYS,
+        flags: kv::GET_FLAGS,
+        run: Some(kv::get),
+        ..Command::EMPTY
+    },
+    Command {
+        usage: "put [options] <key> <value> (<value> can also be given from stdin)",
+        short: "Puts the given key into the store",
+        long: "Puts the given key into the store.\n\nWhen <value> begins with '-', <value> is interpreted as a flag.\nInsert '--' for workaround:\n\n  etcdctl put <key> -- <value>\n  etcdctl put -- <key> <value>\n\nIf <value> isn't given as a command line argument and '--ignore-value' is not specified,\nthis command tries to read the value from standard input:\n\n  etcdctl put <key> < file",
+        group: KEYS,
+        flags: kv::PUT_FLAGS,
+        run: Some(kv::put),
+        ..Command::EMPTY
+    },
+    Command {
+        usage: "del [options] <key> [range_end]",
+        short: "Removes the specified key or range of keys [key, range_end)",
+        group: KEYS,
+        flags: kv::DEL_FLAGS,
+        run: Some(kv::del),
+        ..Command::EMPTY
+    },
+    Command {
+        usage: "txn [options]",
+        short: "Txn processes all the requests in one transaction",
+        long: "Txn reads multiple etcd requests from standard input and applies them as a single atomic transaction.\n\nA transaction consists of three components:\n1) a list of conditions,\n2) a list of requests to apply if all the conditions are true,\n3) a list of requests to apply if any condition is false.\n\nEach list ends with an empty line:\n\n  mod(\"key1\") > \"0\"\n\n  put key1 \"overwrote-key1\"\n\n  put key1 \"created-key1\"\n  put key2 \"some extra key\"\n\nA condition has the form TARGET(\"KEY\") OPERATOR \"VALUE\". The targets are ver, c (create revision), m (mod revision), val and lease. The operators are =, !=, > and <.",
+        group: KEYS,
+        flags: txn::FLAGS,
+        run: Some(txn::txn),
+        ..Command::EMPTY
+    },
+    Command {
+        usage: "compaction [options] <revision>",
+        short: "Compacts the event history in etcd",
+        group: KEYS,
+        flags: kv::COMPACTION_FLAGS,
+        run: Some(kv::compaction),
+        ..Command::EMPTY
+    },
+    ALARM,
+    Command {
+        usage: "defrag",
+        short: "Defragments the storage of the etcd members with given endpoints",
+        group: CLUSTER,
+        flags: cluster::CLUSTER_FLAG,
+        run: Some(cluster::defrag),
+        ..Command::EMPTY
+    },
+    ENDPOINT,
+    Command {
+        usage: "move-leader <transferee-member-id>",
+        short: "Transfers leadership to another etcd cluster member.",
+        group: CLUSTER,
+        run: Some(cluster::move_leader),
+        ..Command::EMPTY
+    },
+    Command {
+        usage: "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
+        short: "Watches events stream on keys or prefixes",
+        group: KEYS,
+        flags: watch::FLAGS,
+        run: Some(watch::watch),
+        ..Command::EMPTY
+    },
+    Command {
+        usage: "version",
+        short: "Prints the version of etcdctl",
+        group: UTILITY,
+        run: Some(version),
+        ..Command::EMPTY
+    },
+    LEASE,
+    MEMBER,
+    SNAPSHOT,
+    Command {
+        usage: "make-mirror [options] <destination>",
+        short: "Makes a mirror at the destination etcd cluster",
+        group: UTILITY,
+        flags: mirror::FLAGS,
+        run: Some(mirror::make_mirror),
+        ..Command::EMPTY
+    },
+    Command {
+        usage: "lock <lockname> [exec-command arg1 arg2 ...]",
+        short: "Acquires a named lock",
+        group: CONCURRENCY,
+        flags: concurrency::LOCK_FLAGS,
+        run: Some(concurrency::lock),
+        ..Command::EMPTY
+    },
+    Command {
+        usage: "elect <election-name> [proposal]",
+        short: "Observes and participates in leader election",
+        group: CONCURRENCY,
+        flags: concurrency::ELECT_FLAGS,
+        run: Some(concurrency::elect),
+        ..Command::EMPTY
+    },
+    AUTH,
+    USER,
+    ROLE,
+    CHECK,
+    Command {
+        usage: "top [options]",
+        short: "Shows a live overview of the cluster members",
+        long: "Shows a live overview of the cluster members: role, database size, request rates, and disk and network latency.\n\nREQ/S, PUT/S and READ/S are request rates since the previous refresh. FSYNC and PEERS are the p99 latencies of WAL fsyncs and peer round trips. The first screen shows latencies since each member started. Press q or Ctrl-C to quit.",
+        group: UTILITY,
+        flags: top::FLAGS,
+        is_extension: true,
+        run: Some(top::run),
+        ..Command::EMPTY
+    },
+    Command {
+        usage: "completion [bash|zsh|fish|powershell]",
+        short: "Generate completion script",
+        group: UTILITY,
+        valid_args: completion::SHELLS,
+        run: Some(completion::run),
+        ..Command::EMPTY
+    },
+    DOWNGRADE,
+    Command {
+        usage: "options",
+        short: "Show the global command-line flags",
+        group: UTILITY,
+        run: Some(options),
+        ..Command::EMPTY
+    },
+    Command {
+        usage: "help [command]",
+        short: "Help about any command",
+        group: UTILITY,
+        run: Some(help_command),
+        ..Command::EMPTY
+    },
+];
+
+const SNAPSHOT: Command = Command {
+    usage: "snapshot",
+    short: "Manages etcd node snapshots",
+    example: "  # Save a snapshot of the member at this endpoint\n  etcdctl --endpoints=127.0.0.1:2379 snapshot save \
+              /backup/etcd-snapshot.db",
+    group: CLUSTER,
+    commands: &[
+        Command {
+            usage: "save <filename>",
+            short: "Stores an etcd node backend snapshot to a given file",
+            run: Some(snapshot::save),
+            ..Command::EMPTY
+        },
+        // Go etcd removed these subcommands in 3.6, but many tutorials still use them.
+        Command {
+            usage: "status <filename>",
+            short: "Deprecated alias of `etcdutl snapshot status`",
+            hidden: true,
+            run: Some(snapshot::status),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "restore <filename> --data-dir {output dir} [options]",
+            short: "Deprecated alias of `etcdutl snapshot restore`",
+            hidden: true,
+            flags: etcdutl::RESTORE_FLAGS,
+            run: Some(snapshot::restore),
+            ..Command::EMPTY
+        },
+    ],
+    ..Command::EMPTY
+};
+
+const CHECK: Command = Command {
+    usage: "check",
+    short: "commands for checking properties of the etcd cluster. Use `etcdctl check --help` to see subcommands",
+    group: UTILITY,
+    commands: &[
+        Command {
+            usage: "datascale [options]",
+            short: "Check the memory usage of holding data for different workloads on a given server endpoint.",
+            long: "Check the memory usage of holding data for different workloads on a given server endpoint.\n\nIf no endpoint is provided, localhost will be used. If multiple endpoints are provided, first endpoint will be used.",
+            flags: check::DATASCALE_FLAGS,
+            run: Some(check::datascale),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "doctor [options]",
+            short: "Diagnose current and upcoming problems of all members and suggest fixes",
+            long: "Diagnose current and upcoming problems of all members and suggest fixes.\n\nQueries the listed members and the given endpoints. Compares their versions, clocks (from HTTP Date headers, to the second), data (HashKV at one revision), revisions, raft indexes, database sizes and quotas. Also checks alarms, certificates, learners, the number of voters, uncompacted history, and the disk and network latencies in /metrics.\n\nUnless --command-timeout is set, the timeout for hashing grows with the database size.\n\nEach finding is critical, a warning or a note. The exit code is 1 if any finding is critical. The supported output formats are simple and json.",
+            is_extension: true,
+            run: Some(doctor::run),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "perf [options]",
+            short: "Check the performance of the etcd cluster",
+            flags: check::PERF_FLAGS,
+            run: Some(check::perf),
+            ..Command::EMPTY
+        },
+    ],
+    ..Command::EMPTY
+};
+
+const ALARM: Command = Command {
+    usage: "alarm",
+    short: "Alarm related commands. Use `etcdctl alarm --help` to see subcommands",
+    group: CLUSTER,
+    commands: &[
+        Command { usage: "disarm", short: "Disarms all alarms", run: Some(cluster::alarm_disarm), ..Command::EMPTY },
+        Command { usage: "list", short: "Lists all alarms", run: Some(cluster::alarm_list), ..Command::EMPTY },
+    ],
+    ..Command::EMPTY
+};
+
+const ENDPOINT: Command = Command {
+    usage: "endpoint",
+    short: "Endpoint related commands. Use `etcdctl endpoint --help` to see subcommands",
+    group: CLUSTER,
+    persistent: cluster::CLUSTER_FLAG,
+    commands: &[
+        Command {
+            usage: "health",
+            short: "Checks the healthiness of endpoints specified in `--endpoints` flag",
+            run: Some(cluster::health),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "status",
+            short: "Prints out the status of endpoints specified in `--endpoints` flag",
+            run: Some(cluster::status),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "hashkv",
+            short: "Prints the KV history hash for each endpoint in --endpoints",
+            flags: cluster::HASHKV_FLAGS,
+            run: Some(cluster::hash_kv),
+            ..Command::EMPTY
+        },
+    ],
+    ..Command::EMPTY
+};
+
+const LEASE: Command = Command {
+    usage: "lease",
+    short: "Lease related commands. Use `etcdctl lease --help` to see subcommands",
+    group: KEYS,
+    commands: &[
+        Command {
+            usage: "grant <ttl>",
+            short: "Creates leases",
+            run: Some(lease::grant),
+            ..Command::EMPTY
+        },
+        Command { usage: "revoke <leaseID>", short: "Revokes leases", run: Some(lease::revoke), ..Command::EMPTY },
+        Command {
+            usage: "timetolive <leaseID> [options]",
+            short: "Get lease information",
+            flags: lease::TIME_TO_LIVE_FLAGS,
+            run: Some(lease::time_to_live),
+            ..Command::EMPTY
+        },
+        Command { usage: "list", short: "List all active leases", run: Some(lease::list), ..Command::EMPTY },
+        Command {
+            usage: "keep-alive [options] <leaseID>",
+            short: "Keeps leases alive (renew)",
+            flags: lease::KEEP_ALIVE_FLAGS,
+            run: Some(lease::keep_alive),
+            ..Command::EMPTY
+        },
+    ],
+    ..Command::EMPTY
+};
+
+const MEMBER: Command = Command {
+    usage: "member",
+    short: "Membership related commands. Use `etcdctl member --help` to see subcommands",
+    group: CLUSTER,
+    commands: &[
+        Command {
+            usage: "add <memberName> [options]",
+            short: "Adds a member into the cluster",
+            flags: cluster::MEMBER_ADD_FLAGS,
+            run: Some(cluster::member_add),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "remove <memberID>",
+            short: "Removes a member from the cluster",
+            run: Some(cluster::member_remove),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "update <memberID> [options]",
+            short: "Updates a member in the cluster",
+            flags: cluster::MEMBER_UPDATE_FLAGS,
+            run: Some(cluster::member_update),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "list",
+            short: "Lists all members in the cluster",
+            long: "When --write-out is set to simple, this command prints out comma-separated member lists for each endpoint.\nThe items in the lists are ID, Status, Name, Peer Addrs, Client Addrs, Is Learner.",
+            flags: cluster::MEMBER_LIST_FLAGS,
+            run: Some(cluster::member_list),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "promote <memberID>",
+            short: "Promotes a non-voting member in the cluster",
+            run: Some(cluster::member_promote),
+            ..Command::EMPTY
+        },
+    ],
+    ..Command::EMPTY
+};
+
+const DOWNGRADE: Command = Command {
+    usage: "downgrade",
+    short: "Downgrade related commands. Use `etcdctl downgrade --help` to see subcommands",
+    group: CLUSTER,
+    commands: &[
+        Command {
+            usage: "validate <TARGET_VERSION>",
+            short: "Validate downgrade capability before starting downgrade",
+            run: Some(cluster::downgrade_validate),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "enable <TARGET_VERSION>",
+            short: "Start a downgrade action to cluster",
+            run: Some(cluster::downgrade_enable),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "cancel",
+            short: "Cancel the ongoing downgrade action to cluster",
+            run: Some(cluster::downgrade_cancel),
+            ..Command::EMPTY
+        },
+    ],
+    ..Command::EMPTY
+};
+
+const AUTH: Command = Command {
+    usage: "auth",
+    short: "Enable or disable authentication. Use `etcdctl auth --help` to see subcommands",
+    group: AUTHENTICATION,
+    commands: &[
+        Command {
+            usage: "disable",
+            short: "Disables authentication",
+            run: Some(auth::disable),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "enable",
+            short: "Enables authentication",
+            run: Some(auth::enable),
+            ..Command::EMPTY
+        },
+        Command { usage: "status", short: "Returns authentication status", run: Some(auth::status), ..Command::EMPTY },
+    ],
+    ..Command::EMPTY
+};
+
+const USER: Command = Command {
+    usage: "user",
+    short: "User related commands. Use `etcdctl user --help` to see subcommands",
+    group: AUTHENTICATION,
+    commands: &[
+        Command {
+            usage: "add <user name or user:password> [options]",
+            short: "Adds a new user",
+            flags: auth::USER_ADD_FLAGS,
+            run: Some(auth::user_add),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "delete <user name>",
+            short: "Deletes a user",
+            run: Some(auth::user_delete),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "get <user name> [options]",
+            short: "Gets detailed information of a user",
+            flags: auth::USER_GET_FLAGS,
+            run: Some(auth::user_get),
+            ..Command::EMPTY
+        },
+        Command { usage: "list", short: "Lists all users", run: Some(auth::user_list), ..Command::EMPTY },
+        Command {
+            usage: "passwd <user name> [options]",
+            short: "Changes password of user",
+            flags: auth::USER_PASSWD_FLAGS,
+            run: Some(auth::user_passwd),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "grant-role <user name> <role name>",
+            short: "Grants a role to a user",
+            run: Some(auth::user_grant_role),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "revoke-role <user name> <role name>",
+            short: "Revokes a role from a user",
+            run: Some(auth::user_revoke_role),
+            ..Command::EMPTY
+        },
+    ],
+    ..Command::EMPTY
+};
+
+const ROLE: Command = Command {
+    usage: "role",
+    short: "Role related commands. Use `etcdctl role --help` to see subcommands",
+    group: AUTHENTICATION,
+    commands: &[
+        Command { usage: "add <role name>", short: "Adds a new role", run: Some(auth::role_add), ..Command::EMPTY },
+        Command {
+            usage: "delete <role name>",
+            short: "Deletes a role",
+            run: Some(auth::role_delete),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "get <role name>",
+            short: "Gets detailed information of a role",
+            run: Some(auth::role_get),
+            ..Command::EMPTY
+        },
+        Command { usage: "list", short: "Lists all roles", run: Some(auth::role_list), ..Command::EMPTY },
+        Command {
+            usage: "grant-permission [options] <role name> <permission type> <key> [endkey]",
+            short: "Grants a key to a role",
+            flags: auth::PERMISSION_FLAGS,
+            run: Some(auth::role_grant_permission),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "revoke-permission <role name> <key> [endkey]",
+            short: "Revokes a key from a role",
+            flags: auth::PERMISSION_FLAGS,
+            run: Some(auth::role_revoke_permission),
+            ..Command::EMPTY
+        },
+    ],
+    ..Command::EMPTY
+};
+
+fn version(_: &mut Call) -> Result<(), Exit> {
+    let api = api::version::CLUSTER.trim_end_matches(".0");
+    print_line(format!("etcdctl version: {}\nAPI version: {api}", api::version::SERVER))
+}
+
+fn options(_: &mut Call) -> Result<(), Exit> {
+    print(format!("The following options can be passed to any command:\n\n{}", flag_usages(globals::FLAGS)))
+}

@@ -1,0 +1,246 @@
+//! The `lock` and `elect` commands. The lock or leadership is held until a signal arrives, the child command exits or the lease is lost.
+
+use crate::globals::Ctl;
+use crate::kv::rpc_error;
+use crate::log;
+use crate::output::Output;
+use api::pb::etcdserverpb as pb;
+use bytes::Bytes;
+use client::{Election, Mutex, Session};
+use cli::{Call, Exit, Flag, Kind, eprint_line};
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::process::ExitStatusExt as _;
+use std::pin::pin;
+use std::process::{ExitStatus, Stdio};
+use tokio::process::Command;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// Flags of `lock`.
+pub static LOCK_FLAGS: &[Flag] = &[Flag::new("ttl", Kind::Int, "10", "timeout for session")];
+/// Flags of `elect`.
+pub static ELECT_FLAGS: &[Flag] = &[Flag::switch("listen", "observation mode").short('l')];
+/// Session TTL of `elect`, in seconds: how long a crashed leader's key remains (clientv3's `defaultSessionTTL`).
+const ELECTION_TTL: i64 = 60;
+
+const EXPIRED: &str = "session expired";
+
+/// Listens for SIGINT and SIGTERM.
+pub struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl Signals {
+    /// Installs the signal handlers. From then on, the signals wake `recv` instead of terminating the process.
+    ///
+    /// # Errors
+    /// Fails if a handler cannot be installed.
+    pub fn listen() -> Result<Signals, Exit> {
+        let listen = |kind| signal(kind).map_err(|e| Exit::error(format!("cannot wait for signals: {e}")));
+        Ok(Signals { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
+    }
+
+    /// Waits for SIGINT or SIGTERM.
+    pub async fn recv(&mut self) {
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+        }
+    }
+}
+
+/// Runs `lock NAME [command …]`.
+pub fn lock(call: &mut Call) -> Result<(), Exit> {
+    if call.args().is_empty() {
+        return Err(Exit::arguments("lock takes a lock name argument and an optional command to execute"));
+    }
+    let ttl = call.parsed.int("ttl");
+    let name = call.arg(0);
+    let command = call.args()[1..].to_vec();
+    let ctl = Ctl::open(call)?;
+    ctl.block_on(async {
+        if ttl <= 0 {
+            let text = "WithTTL(): TTL should be > 0, preserving current TTL";
+            log::warn(
+                "etcd-client",
+                "concurrency/session.go:133",
+                text,
+                &[("current-session-ttl", ELECTION_TTL.to_string())],
+            );
+        }
+        let session = Session::new(&ctl.client, ttl).await.map_err(rpc_error)?;
+        let mut signals = Signals::listen()?;
+        let mutex = Mutex::new(&session, &name);
+        let revision = tokio::select! {
+            revision = mutex.lock() => revision.map_err(rpc_error),
+            () = signals.recv() => Err(Exit::error("context canceled")),
+            () = session.until_expired() => return Err(Exit::error(EXPIRED)),
+        };
+        let outcome = match (revision, command.split_first()) {
+            (Err(exit), _) => Err(exit),
+            (Ok(revision), Some((program, arguments))) => {
+                let command = locked_command(&mutex, revision, program, arguments);
+                run_locked(&ctl, &session, &mutex, program, command).await
+            }
+            (Ok(_), None) => tokio::select! {
+                outcome = hold(&ctl, &mutex, &mut signals) => outcome,
+                () = session.until_expired() => return Err(Exit::error(EXPIRED)),
+            },
+        };
+        // If the revoke fails, the lease will expire.
+        let _ = ctl.with_timeout(session.close()).await;
+        outcome
+    })
+}
+
+async fn hold(ctl: &Ctl, mutex: &Mutex<'_>, signals: &mut Signals) -> Result<(), Exit> {
+    let request = pb::RangeRequest { key: mutex.key(), ..Default::default() };
+    let response = ctl.client.range(request).await.map_err(rpc_error)?;
+    if response.kvs.is_empty() {
+        return Err(Exit::error("lock lost on init"));
+    }
+    ctl.display.print(Output::Get(&response))?;
+    signals.recv().await;
+    mutex.unlock().await.map_err(rpc_error)
+}
+
+fn locked_command(mutex: &Mutex<'_>, revision: i64, program: &[u8], arguments: &[Vec<u8>]) -> Command {
+    let mut command = Command::new(OsStr::from_bytes(program));
+    command
+        .args(arguments.iter().map(|arg| OsStr::from_bytes(arg)))
+        .env("ETCD_LOCK_KEY", OsStr::from_bytes(&mutex.key()))
+        .env("ETCD_LOCK_REV", revision.to_string())
+        .stdin(Stdio::null());
+    command
+}
+
+/// Runs the child command to completion even if the lock is lost, because killing it could leave its work half done. The command's failure takes precedence over an unlock failure.
+async fn run_locked(
+    ctl: &Ctl,
+    session: &Session,
+    mutex: &Mutex<'_>,
+    program: &[u8],
+    mut command: Command,
+) -> Result<(), Exit> {
+    let status = {
+        let mut running = pin!(command.status());
+        tokio::select! {
+            status = &mut running => status,
+            () = session.until_expired() => {
+                eprint_line(format!("Warning: {EXPIRED}: another client may hold the lock now; waiting for the command to exit"));
+                running.await
+            }
+        }
+    };
+    let unlocked = ctl.with_timeout(mutex.unlock()).await;
+    let code = match &status {
+        Ok(status) => status.code().map_or(255, |code| u8::try_from(code).unwrap_or(255)),
+        Err(_) => 1,
+    };
+    match exec_error(program, &status) {
+        Some(reason) => Err(Exit::with(code, reason)),
+        None => unlocked.map_err(rpc_error),
+    }
+}
+
+/// Returns Go's error text for a child command that failed to start or exited unsuccessfully.
+pub fn exec_error(program: &[u8], status: &io::Result<ExitStatus>) -> Option<String> {
+    match status {
+        Ok(status) if status.success() => None,
+        Ok(status) => Some(match (status.code(), status.signal()) {
+            (Some(code), _) => format!("exit status {code}"),
+            (None, Some(signal)) => format!("signal: {}", signal_name(signal)),
+            (None, None) => status.to_string(),
+        }),
+        Err(e) if e.kind() == io::ErrorKind::NotFound && !program.contains(&b'/') => {
+            Some(format!("exec: {}: executable file not found in $PATH", gocompat::quote(program)))
+        }
+        Err(e) => Some(format!("fork/exec {}: {}", String::from_utf8_lossy(program), gocompat::format_os_error(e))),
+    }
+}
+
+fn signal_name(signal: i32) -> String {
+    match signal {
+        1 => "hangup".into(),
+        2 => "interrupt".into(),
+        3 => "quit".into(),
+        6 => "aborted".into(),
+        9 => "killed".into(),
+        11 => "segmentation fault".into(),
+        13 => "broken pipe".into(),
+        15 => "terminated".into(),
+        other => format!("signal {other}"),
+    }
+}
+
+/// Runs `elect NAME [proposal]`.
+pub fn elect(call: &mut Call) -> Result<(), Exit> {
+    let count = call.args().len();
+    if count != 1 && count != 2 {
+        return Err(Exit::arguments("elect takes one election name argument and an optional proposal argument"));
+    }
+    let listens = call.parsed.is_true("listen");
+    let name = call.arg(0);
+    let proposal = call.args().get(1).map(|arg| Bytes::copy_from_slice(arg));
+    if listens && proposal.is_some() {
+        return Err(Exit::arguments("proposal given but -l is set"));
+    }
+    if listens {
+        let ctl = Ctl::open(call)?;
+        return observe(&ctl, &name);
+    }
+    let Some(proposal) = proposal else {
+        return Err(Exit::arguments("no proposal argument but -l not set"));
+    };
+    let ctl = Ctl::open(call)?;
+    campaign(&ctl, &name, proposal)
+}
+
+fn observe(ctl: &Ctl, name: &str) -> Result<(), Exit> {
+    let mut print_result = Ok(());
+    ctl.block_on(async {
+        let mut signals = Signals::listen()?;
+        let watching = Election::observe(&ctl.client, name, |response| {
+            print_result = ctl.display.print(Output::Get(&response));
+            print_result.is_ok()
+        });
+        tokio::select! {
+            outcome = watching => outcome.map_err(rpc_error),
+            () = signals.recv() => Ok(()),
+        }
+    })?;
+    print_result
+}
+
+fn campaign(ctl: &Ctl, name: &str, proposal: Bytes) -> Result<(), Exit> {
+    ctl.block_on(async {
+        let session = Session::new(&ctl.client, ELECTION_TTL).await.map_err(rpc_error)?;
+        let mut signals = Signals::listen()?;
+        let election = Election::new(&session, name);
+        let outcome = tokio::select! {
+            outcome = lead(ctl, &election, proposal, &mut signals) => outcome,
+            () = session.until_expired() => return Err(Exit::error("elect: session expired")),
+        };
+        // If the revoke fails, the lease will expire.
+        let _ = ctl.with_timeout(session.close()).await;
+        outcome
+    })
+}
+
+async fn lead(ctl: &Ctl, election: &Election<'_>, proposal: Bytes, signals: &mut Signals) -> Result<(), Exit> {
+    tokio::select! {
+        outcome = election.campaign(proposal) => outcome.map_err(rpc_error)?,
+        () = signals.recv() => return Err(Exit::error("context canceled")),
+    }
+    let request = pb::RangeRequest { key: election.key(), ..Default::default() };
+    let response = ctl.client.range(request).await.map_err(rpc_error)?;
+    if response.kvs.is_empty() {
+        return Err(rpc_error(client::Error::NotLeader));
+    }
+    ctl.display.print(Output::Get(&response))?;
+    signals.recv().await;
+    election.resign().await.map_err(rpc_error)
+}

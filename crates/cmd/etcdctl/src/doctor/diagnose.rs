@@ -1,0 +1,698 @@
+//! The diagnostic rules of `check doctor`. They are pure functions of the collected data, so they can be tested without a cluster.
+
+use super::Severity::{self, Critical, Note, Warning};
+use super::{Diagnostics, Finding, Member, State};
+use crate::hints;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Recommended maximum number of voters, from etcd's documentation. More voters slow down writes for little gain.
+const VOTERS_MAX: usize = 7;
+/// Fractions of the backend quota at which the database size is a warning, and critical.
+const QUOTA_WARNING: f64 = 0.8;
+const QUOTA_CRITICAL: f64 = 0.95;
+/// A defrag is suggested when free space is at least this fraction of the file and at least `FREE_BYTES_MIN`.
+const FREE_SHARE: f64 = 0.5;
+const FREE_BYTES_MIN: i64 = 100 << 20;
+/// Remaining certificate lifetimes, in days, below which the finding is a warning, and critical.
+const DAYS_WARNING: i64 = 30;
+const DAYS_CRITICAL: i64 = 3;
+/// Tolerated clock skew, in seconds. Skew affects certificates and log timestamps, but not raft or leases.
+const CLOCK_SKEW_MAX_S: f64 = 1.0;
+/// Tolerated lag, in entries or revisions. Some lag is expected, because members are not sampled at the same instant.
+const LAG_MAX: u64 = 1000;
+/// Numbers of revisions at which a cluster that was never compacted gets a note, and a warning.
+const HISTORY_NOTE: i64 = 1000;
+const HISTORY_WARNING: i64 = 100_000;
+/// Number of revisions since the last compaction that triggers a note. Most clusters write fewer between periodic compactions.
+const HISTORY_SINCE: i64 = 100_000;
+/// p99 latency limits that etcd recommends for WAL fsyncs and backend commits, in seconds.
+const WAL_FSYNC_S: f64 = 0.010;
+const BACKEND_COMMIT_S: f64 = 0.025;
+/// Round-trip time limit in seconds, equal to the default heartbeat interval of 100 ms.
+const ROUND_TRIP_S: f64 = 0.1;
+
+/// Runs all checks and returns the findings, ordered by severity and then by member.
+pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
+    // The other checks assume one cluster, and would advise discarding one side's data.
+    if let Some(finding) = split_brain(diagnostics) {
+        return vec![finding];
+    }
+    let mut findings = Vec::new();
+    check_identities(diagnostics, &mut findings);
+    check_quorum(diagnostics, &mut findings);
+    check_alarms(diagnostics, &mut findings);
+    for member in &diagnostics.members {
+        check_reachable(member, &mut findings);
+        if let Ok(state) = &member.state {
+            check_db_size(member, state, &mut findings);
+            check_status(diagnostics, member, state, &mut findings);
+        }
+        check_metrics(member, &mut findings);
+    }
+    check_versions(diagnostics, &mut findings);
+    check_hashes(diagnostics, &mut findings);
+    check_revisions(diagnostics, &mut findings);
+    check_cluster_size(diagnostics, &mut findings);
+    check_compaction(diagnostics, &mut findings);
+    findings.sort_by_key(|finding| finding.severity);
+    findings
+}
+
+impl Member {
+    /// Returns the member's name, falling back to its endpoint and then its ID.
+    pub fn display_name(&self) -> String {
+        match (self.name.is_empty(), self.endpoint.is_empty()) {
+            (false, _) => self.name.clone(),
+            (true, false) => self.endpoint.clone(),
+            (true, true) => format!("{:x}", self.id),
+        }
+    }
+
+    fn finding(
+        &self,
+        severity: Severity,
+        check: &'static str,
+        problem: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Finding {
+        Finding { severity, check, member: self.display_name(), problem: problem.into(), remedy: remedy.into() }
+    }
+}
+
+fn cluster_finding(severity: Severity, check: &'static str, problem: impl Into<String>, remedy: impl Into<String>) -> Finding {
+    Finding { severity, check, member: String::new(), problem: problem.into(), remedy: remedy.into() }
+}
+
+fn states(diagnostics: &Diagnostics) -> impl Iterator<Item = (&Member, &State)> {
+    diagnostics.members.iter().filter_map(|member| Some((member, member.state.as_ref().ok()?)))
+}
+
+fn voters(diagnostics: &Diagnostics) -> impl Iterator<Item = &Member> {
+    diagnostics.members.iter().filter(|member| member.is_listed && !member.is_learner)
+}
+
+fn clusters(diagnostics: &Diagnostics) -> BTreeSet<u64> {
+    states(diagnostics).map(|(_, state)| state.cluster).collect()
+}
+
+fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
+    members.into_iter().map(Member::display_name).collect::<Vec<_>>().join(", ")
+}
+
+/// Remedy for a lost quorum. It names no survivor, because only their WALs show which one has the most data.
+const QUORUM_REMEDY: &str = "start the members that are down; only if they are permanently lost, stop all remaining members and pass all their data directories to etcdutl recover, which picks the newest";
+
+/// Finds two groups with the same cluster ID and different leaders, where one group does not list the other group's leader.
+fn split_brain(diagnostics: &Diagnostics) -> Option<Finding> {
+    let led = || states(diagnostics).filter(|(_, state)| state.members.iter().any(|member| member.id == state.leader));
+    let is_split = |a: &State, b: &State| a.cluster == b.cluster && a.members.iter().all(|m| m.id != b.leader);
+    let (a, b) = led().find_map(|(_, a)| led().find(|(_, b)| is_split(a, b)).map(|(_, b)| (a, b)))?;
+    let [a, b] = [a, b].map(|side| {
+        let followers = names(led().filter(|(_, state)| state.leader == side.leader).map(|(member, _)| member));
+        format!("{followers} (leader {:x}, revision {})", side.leader, side.revision)
+    });
+    let problem = format!("split brain: {a} and {b} have different member lists and accept writes independently");
+    let remedy = "if no member was removed just now, --force-new-cluster is the likely cause. Stop all clients and save a \
+                snapshot of each side, because each may have writes that the other lacks. Then stop one side, and add its \
+                members to the other with empty data directories";
+    Some(cluster_finding(Critical, "split-brain", problem, remedy))
+}
+
+/// Finds members that have applied the same log entries and yet have different revisions. Hashes miss this, because they
+/// are taken at the lowest revision.
+fn check_revisions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
+    let mut by_index: BTreeMap<u64, BTreeMap<i64, Vec<&Member>>> = BTreeMap::new();
+    for (member, state) in states(diagnostics).filter(|(member, state)| member.is_listed && state.is_idle) {
+        by_index.entry(state.applied).or_default().entry(state.revision).or_default().push(member);
+    }
+    for (index, by_revision) in by_index.into_iter().filter(|(_, by_revision)| by_revision.len() > 1) {
+        let sides: Vec<_> =
+            by_revision.into_iter().map(|(revision, m)| format!("{revision} on {}", names(m))).collect();
+        let problem = format!("members hold different data: the revision at raft index {index} is {}", sides.join("; "));
+        let remedy = "they may have been restored from different snapshots. Save a snapshot of each member, choose one, and \
+                    restore all members from it";
+        findings.push(cluster_finding(Critical, "revision", problem, remedy));
+    }
+}
+
+/// Finds servers that share a member ID, and servers that the cluster does not list.
+fn check_identities(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
+    let listed_cluster = states(diagnostics).find(|(member, _)| member.is_listed).map(|(_, state)| state.cluster);
+    let mut by_id: BTreeMap<(u64, u64), Vec<&Member>> = BTreeMap::new();
+    for (member, state) in states(diagnostics) {
+        by_id.entry((state.cluster, member.id)).or_default().push(member);
+    }
+    for ((cluster, id), servers) in by_id {
+        match servers[..] {
+            [member] if !member.is_listed && Some(cluster) == listed_cluster => {
+                let problem = format!("it runs as member {id:x}, which the cluster no longer lists: its data is stale");
+                let remedy = "stop it and take it out of all endpoint lists; do not recover from its data directory";
+                findings.push(member.finding(Critical, "unlisted", problem, remedy));
+            }
+            [_] => {}
+            _ => {
+                let endpoints: Vec<&str> = servers.iter().map(|member| member.endpoint.as_str()).collect();
+                let problem = format!(
+                    "{} are separate servers with the same member ID {id:x}: they do not replicate to each other",
+                    endpoints.join(", ")
+                );
+                let remedy = "stop them all, save a snapshot of the one whose data you want, and restore it for each member with \
+                            its own --name and --initial-advertise-peer-urls and a common --initial-cluster";
+                findings.push(cluster_finding(Critical, "duplicate-id", problem, remedy));
+            }
+        }
+    }
+    if !diagnostics.is_listed && states(diagnostics).any(|(member, _)| !member.is_learner) {
+        let problem = "no endpoint returned the member list, so quorum and cluster size were not checked";
+        findings.push(cluster_finding(Warning, "members", problem, "run the check again, with a longer --command-timeout"));
+    }
+}
+
+/// Returns whether the member failed the Status call and its metrics, which need no login, show that it has no leader.
+fn is_leaderless_by_metrics(member: &Member) -> bool {
+    let has_leader = || member.scrape.as_ref().ok()?.metrics.sum("etcd_server_has_leader");
+    member.state.is_err() && has_leader() == Some(0.0)
+}
+
+/// Checks for a quorum and a leader. Voters that are unreachable from this host may still reach each other.
+fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
+    let (all, up) = (voters(diagnostics).count(), voters(diagnostics).filter(|member| member.state.is_ok()).count());
+    let current = || states(diagnostics).filter(|(member, _)| member.is_listed || !diagnostics.is_listed);
+    // A learner never campaigns, so it still names its last leader when that leader is gone.
+    let leaders: BTreeSet<u64> = current()
+        .filter(|(member, _)| !member.is_learner)
+        .map(|(_, state)| state.leader)
+        .filter(|leader| *leader != 0)
+        .collect();
+    let leaderless: Vec<String> = diagnostics.members.iter().filter(|member| is_leaderless_by_metrics(member)).map(Member::display_name).collect();
+    if states(diagnostics).next().is_none() && !leaderless.is_empty() {
+        let problem = format!(
+            "{} is running but has no leader: a majority of the voters is down or unreachable. No further details are available, because logging in requires a leader",
+            leaderless.join(", ")
+        );
+        findings.push(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY));
+    } else if !diagnostics.is_listed && states(diagnostics).next().is_none() {
+        let remedy = "fix the endpoint errors below, or pass other --endpoints";
+        findings.push(cluster_finding(Critical, "unreachable", "no endpoint is reachable", remedy));
+    } else if !diagnostics.is_listed && states(diagnostics).all(|(member, _)| member.is_learner) {
+        let problem = "only learners responded, and a learner cannot show whether the cluster has a quorum";
+        findings.push(cluster_finding(Critical, "unreachable", problem, "pass the voters' client URLs in --endpoints"));
+    } else if all > 0 && up < all / 2 + 1 && diagnostics.alarms.is_some() {
+        let problem = format!("only {up} of {all} voters are reachable from this host, but the cluster still has a quorum");
+        let remedy = "set --advertise-client-urls to addresses that this host can reach, or run the check from another host";
+        findings.push(cluster_finding(Warning, "reach", problem, remedy));
+    } else if all > 0 && up < all / 2 + 1 {
+        let problem = format!("quorum is lost: {up} of {all} voters responded, {} are needed", all / 2 + 1);
+        findings.push(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY));
+    } else if leaders.is_empty() {
+        let remedy = "check the members' logs for elections and the network between their peer URLs, then run the check again";
+        findings.push(cluster_finding(Critical, "leader", "no member has a leader", remedy));
+    } else if leaders.len() > 1 && clusters(diagnostics).len() == 1 {
+        let remedy = "run the check again; if this persists, check the network between the members";
+        findings.push(cluster_finding(Warning, "leader", "members report different leaders: an election is in progress", remedy));
+    }
+    for (member, _) in current().filter(|(_, state)| state.leader == 0 && !leaders.is_empty()) {
+        let problem = "it has no leader although other members do: it is cut off, and its data is stale";
+        let remedy = "run the check again; if this persists, check its log and the network to its peer URLs";
+        findings.push(member.finding(Critical, "leader", problem, remedy));
+    }
+}
+
+/// Parses an entry of the Status errors into the alarm type and the ID of the member that raised it.
+fn parse_alarm(error: &str) -> Option<(String, u64)> {
+    let (id, alarm) = error.strip_prefix("memberID:")?.split_once("alarm:")?;
+    Some((alarm.trim().to_owned(), id.trim().parse().ok()?))
+}
+
+fn check_alarms(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
+    // If the Alarm RPC failed, use the Status errors, which list all alarms as `memberID:7 alarm:NOSPACE`.
+    let from_status = || states(diagnostics).flat_map(|(_, state)| &state.errors).filter_map(|error| parse_alarm(error)).collect();
+    let known = diagnostics.alarms.as_ref().map_or_else(from_status, |alarms| alarms.iter().cloned().collect::<BTreeSet<_>>());
+    for (alarm, id) in &known {
+        let raiser =
+            diagnostics.members.iter().find(|member| member.id == *id).map_or_else(|| format!("{id:x}"), Member::display_name);
+        let remedy = match alarm.as_str() {
+            "NOSPACE" => format!(
+                "delete unneeded keys, then run: {} ; etcdctl defrag --cluster ; etcdctl alarm disarm",
+                hints::compaction_command("")
+            ),
+            _ => "remove the corrupted member, clear its data directory and add it again; then run etcdctl alarm disarm"
+                .into(),
+        };
+        let problem = format!("alarm {alarm}: all members reject writes");
+        findings.push(Finding { severity: Critical, check: "alarm", member: raiser, problem, remedy });
+    }
+}
+
+/// Reports a member that is unreachable or has never started.
+fn check_reachable(member: &Member, findings: &mut Vec<Finding>) {
+    let Err(reason) = &member.state else { return };
+    if is_leaderless_by_metrics(member) {
+        return;
+    }
+    if member.is_listed && member.name.is_empty() {
+        let remedy = format!("start it, or remove it: etcdctl member remove {:x}", member.id);
+        let effect = if member.is_learner { "" } else { ", and counts toward the quorum size" };
+        findings.push(member.finding(Critical, "unstarted", format!("member was added but never started{effect}"), remedy));
+        return;
+    }
+    // Hints have the form `cause; remedy`.
+    let (problem, remedy) = reason.split_once("; ").unwrap_or((reason, "check the member's log"));
+    findings.push(member.finding(Critical, "unreachable", format!("{} is unreachable: {problem}", member.endpoint), remedy));
+}
+
+fn size(bytes: i64) -> String {
+    gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0))
+}
+
+fn check_db_size(member: &Member, state: &State, findings: &mut Vec<Finding>) {
+    let quota = state.quota;
+    if quota > 0 && state.size as f64 >= QUOTA_WARNING * quota as f64 {
+        let severity = if state.size as f64 >= QUOTA_CRITICAL * quota as f64 { Critical } else { Warning };
+        let percent = state.size.saturating_mul(100) / quota;
+        let problem =
+            format!("database size is {} of {}, {percent}% of --quota-backend-bytes", size(state.size), size(quota));
+        let remedy = format!(
+            "delete unneeded keys, then run: {} ; etcdctl defrag --cluster; or raise the quota on all members",
+            hints::compaction_command("")
+        );
+        findings.push(member.finding(severity, "quota", problem, remedy));
+    }
+    let free = state.size - state.size_in_use;
+    if free >= FREE_BYTES_MIN && free as f64 >= FREE_SHARE * state.size as f64 {
+        let problem = format!("{} of the {} database file is unused", size(free), size(state.size));
+        let remedy = format!("to reclaim the space, run: etcdctl --endpoints={} defrag", member.endpoint);
+        findings.push(member.finding(Note, "fragmentation", problem, remedy));
+    }
+}
+
+/// Checks a member's lag, learner status, reported errors and latency.
+fn check_status(diagnostics: &Diagnostics, member: &Member, state: &State, findings: &mut Vec<Finding>) {
+    let same = || states(diagnostics).map(|(_, other)| other).filter(|other| other.cluster == state.cluster);
+    let newest = |field: fn(&State) -> u64| same().map(field).max().unwrap_or(0);
+    let behind = [
+        ("raft index", newest(|state| state.index).saturating_sub(state.index)),
+        ("applied index", state.index.saturating_sub(state.applied)),
+        ("revision", newest(|state| state.revision.unsigned_abs()).saturating_sub(state.revision.unsigned_abs())),
+    ];
+    for (label, lag) in behind.into_iter().filter(|(_, lag)| *lag > LAG_MAX) {
+        let remedy = "run the check again; if the member does not catch up, check its disk, CPU and network";
+        findings.push(member.finding(Warning, "lag", format!("{label} lags by {lag}"), remedy));
+    }
+    if member.is_learner {
+        let remedy = format!("when it has caught up: etcdctl member promote {:x} ; then run this check again", member.id);
+        let problem = "it is a learner: it has no vote, and its data was not compared because learners serve no hashes";
+        findings.push(member.finding(Note, "learner", problem, remedy));
+    }
+    let own = state.errors.iter().filter(|error| !error.contains("NOSPACE") && !error.contains("CORRUPT"));
+    for error in own.filter(|error| !error.contains("no leader")) {
+        findings.push(member.finding(Warning, "errors", format!("member reports: {error}"), "see docs/errors.md"));
+    }
+    if state.round_trip.as_secs_f64() > ROUND_TRIP_S {
+        let problem = format!("round-trip time from this host is {}", gocompat::format_duration(state.round_trip));
+        findings.push(member.finding(Warning, "network", problem, "check the member's load and the network to it"));
+    }
+}
+
+/// Checks a member's clock, certificate expiry and latency metrics.
+fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
+    let scrape = match &member.scrape {
+        Ok(scrape) => scrape,
+        Err(reason) => {
+            if member.state.is_ok() {
+                let problem = format!(
+                    "/metrics is unavailable ({reason}), so its disk, network, clock and certificate were not checked"
+                );
+                let remedy = "allow this host to fetch /metrics from the member's client URL";
+                findings.push(member.finding(Note, "metrics", problem, remedy));
+            }
+            return;
+        }
+    };
+    if let Some(offset) = scrape.clock_offset.filter(|offset| offset.abs() > CLOCK_SKEW_MAX_S) {
+        let direction = if offset > 0.0 { "ahead of" } else { "behind" };
+        let problem = format!("its clock is {:.0} s {direction} this host's", offset.abs());
+        findings.push(member.finding(Warning, "clock", problem, "synchronize the clocks of all hosts (chrony, ntpd)"));
+    }
+    if let Some(days) = scrape.certificate_days.filter(|days| *days < DAYS_WARNING) {
+        let severity = if days < DAYS_CRITICAL { Critical } else { Warning };
+        let remedy = "replace the files given by --cert-file and --key-file; they are reloaded without a restart";
+        findings.push(member.finding(severity, "certificate", format!("server certificate expires in {days} days"), remedy));
+    }
+    let disk = "move the data directory to a faster or dedicated disk";
+    let network = "reduce the latency between members, or raise --heartbeat-interval and --election-timeout on all of them";
+    for (check, label, took, limit, remedy) in [
+        ("disk", "WAL fsync latency", scrape.wal_fsync, WAL_FSYNC_S, disk),
+        ("disk", "backend commit latency", scrape.backend_commit, BACKEND_COMMIT_S, disk),
+        ("network", "peer round-trip time", scrape.peer_round_trip, ROUND_TRIP_S, network),
+    ] {
+        if let Some(took) = took.filter(|took| *took > limit) {
+            let (took, limit) = (milliseconds(took), milliseconds(limit));
+            let problem = format!("p99 {label} since startup is {took} (recommended: at most {limit})");
+            findings.push(member.finding(Warning, check, problem, remedy));
+        }
+    }
+}
+
+fn milliseconds(seconds: f64) -> String {
+    match seconds.is_finite() {
+        true => format!("{:.0} ms", seconds * 1000.0),
+        false => "more than 8 s".into(),
+    }
+}
+
+/// Checks that all members have the same cluster ID and versions, and reports an ongoing downgrade.
+fn check_versions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
+    let distinct =
+        |field: fn(&State) -> &String| states(diagnostics).map(|(_, state)| field(state).clone()).collect::<BTreeSet<_>>();
+    let join = |all: BTreeSet<String>| all.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join(", ");
+    let clusters = clusters(diagnostics);
+    if clusters.len() > 1 {
+        let remedy = "pass the endpoints of one cluster; if a member bootstrapped its own cluster by mistake, restart it with an empty data directory and --initial-cluster-state=existing";
+        findings.push(cluster_finding(Critical, "cluster", "the endpoints belong to different clusters", remedy));
+    }
+    for (check, label, all) in [
+        ("version", "versions", distinct(|state| &state.version)),
+        ("storage-version", "storage versions", distinct(|state| &state.storage_version)),
+    ] {
+        if all.len() > 1 {
+            let problem = format!("members have different {label}: {}", join(all));
+            findings.push(cluster_finding(Note, check, problem, "finish the ongoing upgrade or downgrade"));
+        }
+    }
+    if let Some(target) = states(diagnostics).find_map(|(_, state)| state.downgrade.as_ref()) {
+        let remedy = "replace the etcd binaries one member at a time, or run etcdctl downgrade cancel";
+        findings.push(cluster_finding(Note, "downgrade", format!("a downgrade to {target} is enabled"), remedy));
+    }
+}
+
+/// Compares the voters' hashes, and blames a member only if a quorum of the others agrees.
+fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
+    if clusters(diagnostics).len() > 1 {
+        return;
+    }
+    // A hash covers the revisions after the compact revision, so only hashes with equal ones are comparable.
+    let mut groups: BTreeMap<i64, BTreeMap<u32, Vec<&Member>>> = BTreeMap::new();
+    for (member, hash) in diagnostics.members.iter().filter_map(|member| Some((member, member.hash?))) {
+        groups.entry(hash.compacted).or_default().entry(hash.hash).or_default().push(member);
+    }
+    let quorum = voters(diagnostics).count().max(groups.values().flat_map(BTreeMap::values).map(Vec::len).sum()) / 2 + 1;
+    for by_hash in groups.values().filter(|by_hash| by_hash.len() > 1) {
+        let Some((good, majority)) = by_hash.iter().find(|(_, members)| members.len() >= quorum) else {
+            let sides: Vec<String> =
+                by_hash.iter().map(|(hash, m)| format!("{hash} on {}", names(m.clone()))).collect();
+            let problem = format!("members hold different data, and no quorum agrees: hash {}", sides.join("; hash "));
+            let remedy = "save a snapshot of each member and compare their keys before you replace any of them";
+            findings.push(cluster_finding(Critical, "hash", problem, remedy));
+            continue;
+        };
+        for (hash, members) in by_hash.iter().filter(|(hash, _)| *hash != good) {
+            for member in members {
+                let problem =
+                    format!("its data differs from that of {} (hash {hash}, not {good})", names(majority.clone()));
+                let remedy = format!("etcdctl member remove {:x}, clear its data directory, and add it again", member.id);
+                findings.push(member.finding(Critical, "hash", problem, remedy));
+            }
+        }
+    }
+    let mut skipped = diagnostics.unhashed.clone();
+    if groups.len() > 1 {
+        let group = |(revision, by_hash): (&i64, &BTreeMap<u32, Vec<&Member>>)| {
+            format!("{revision} on {}", names(by_hash.values().flatten().copied()))
+        };
+        skipped.push(format!("compact revisions differ ({})", groups.iter().map(group).collect::<Vec<_>>().join("; ")));
+    }
+    if !skipped.is_empty() {
+        let problem = format!("not all members' data was compared: {}", skipped.join("; "));
+        let remedy =
+            "run the check again; use root if auth is enabled, and a longer --command-timeout if hashing timed out";
+        findings.push(cluster_finding(Warning, "hash", problem, remedy));
+    }
+}
+
+/// Checks the number of voters.
+fn check_cluster_size(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
+    let count = voters(diagnostics).count();
+    let add = "etcdctl member add NAME --peer-urls=URL --learner, start it, etcdctl member promote ID";
+    if count == 1 {
+        findings.push(cluster_finding(
+            Note,
+            "size",
+            "the cluster has one voter and cannot tolerate any failure",
+            format!("grow the cluster to three voters: {add}"),
+        ));
+    } else if count > 1 && count.is_multiple_of(2) {
+        let problem = format!("the cluster has {count} voters, which tolerate no more failures than {}", count - 1);
+        findings.push(cluster_finding(
+            Warning,
+            "size",
+            problem,
+            format!("add a voter ({add}) or remove one (etcdctl member remove ID)"),
+        ));
+    }
+    if count > VOTERS_MAX {
+        let problem = format!("the cluster has {count} voters, so each write waits for {} of them", count / 2 + 1);
+        findings.push(cluster_finding(Warning, "size", problem, format!("use at most {VOTERS_MAX} voters: etcdctl member remove ID")));
+    }
+}
+
+/// Checks whether the history has never been compacted, or not for a long time.
+fn check_compaction(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
+    let compacted = diagnostics.members.iter().filter_map(|member| member.hash).map(|hash| hash.compacted).max();
+    let revision = states(diagnostics).map(|(_, state)| state.revision).max().unwrap_or(0);
+    let Some(compacted) = compacted.map(|compacted| compacted.max(0)) else { return };
+    let kept = revision - compacted;
+    let (severity, problem) = match compacted {
+        0 if kept >= HISTORY_WARNING => (Warning, "the history has never been compacted".to_owned()),
+        0 if kept >= HISTORY_NOTE => (Note, "the history has never been compacted".to_owned()),
+        1.. if kept >= HISTORY_SINCE => (Note, format!("the last compaction was at revision {compacted}")),
+        _ => return,
+    };
+    let problem = format!("{problem}: {kept} revisions are retained");
+    let remedy = "start all members with --auto-compaction-retention=1h, or compact periodically as Kubernetes does";
+    findings.push(cluster_finding(severity, "compaction", problem, remedy));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Hash, Scrape};
+    use super::*;
+
+    fn member(id: u64) -> Member {
+        let state = State {
+            cluster: 7,
+            version: "3.7.5".into(),
+            storage_version: "3.7.0".into(),
+            leader: 1,
+            index: 5000,
+            applied: 5000,
+            revision: 500,
+            quota: 1 << 31,
+            ..State::default()
+        };
+        Member {
+            id,
+            name: format!("m{id}"),
+            endpoint: format!("http://h{id}:2379"),
+            is_listed: true,
+            state: Ok(state),
+            hash: Some(Hash { hash: 9, revision: 500, compacted: 1 }),
+            scrape: Ok(Scrape { certificate_days: Some(300), clock_offset: Some(0.0), ..Scrape::default() }),
+            ..Member::default()
+        }
+    }
+
+    fn cluster(count: u64) -> Diagnostics {
+        let members = (1..=count).map(member).collect();
+        Diagnostics { members, is_listed: true, alarms: Some(Vec::new()), ..Diagnostics::default() }
+    }
+
+    fn finding_keys(diagnostics: &Diagnostics) -> Vec<(Severity, &'static str, String)> {
+        diagnose(diagnostics).into_iter().map(|finding| (finding.severity, finding.check, finding.member)).collect()
+    }
+
+    fn one(severity: Severity, check: &'static str, member: &str) -> Vec<(Severity, &'static str, String)> {
+        vec![(severity, check, member.to_owned())]
+    }
+
+    #[test]
+    fn a_healthy_cluster_of_three_or_five_has_no_findings() {
+        assert_eq!(finding_keys(&cluster(3)), []);
+        assert_eq!(finding_keys(&cluster(5)), []);
+    }
+
+    #[test]
+    fn lost_quorum_is_detected_from_metrics_when_status_fails() {
+        let metrics = crate::metrics::Metrics::parse("etcd_server_has_leader 0\n");
+        let scrape = Ok(Scrape { metrics, ..Scrape::default() });
+        let leaderless = Member { state: Err("no response".into()), is_listed: false, scrape, ..member(1) };
+        let diagnostics = Diagnostics { members: vec![leaderless], ..Diagnostics::default() };
+        assert_eq!(finding_keys(&diagnostics), one(Critical, "quorum", ""));
+        assert!(diagnose(&diagnostics)[0].problem.starts_with("m1 is running but has no leader: "));
+    }
+
+    #[test]
+    fn member_faults_are_attributed_to_the_member() {
+        type InjectFault = fn(&mut Member);
+        fn state(member: &mut Member) -> &mut State {
+            member.state.as_mut().unwrap()
+        }
+        fn web(member: &mut Member) -> &mut Scrape {
+            member.scrape.as_mut().unwrap()
+        }
+        let table: [(Severity, &str, InjectFault); 16] = [
+            (Critical, "unreachable", |m| m.state = Err("connection refused; start it".into())),
+            (Critical, "quota", |m| state(m).size = 2_100_000_000),
+            (Warning, "quota", |m| state(m).size = 1_800_000_000),
+            (Note, "fragmentation", |m| (state(m).size, state(m).size_in_use) = (300 << 20, 100 << 20)),
+            (Warning, "lag", |m| (state(m).index, state(m).applied) = (3999, 3999)),
+            (Warning, "lag", |m| state(m).applied = 3999),
+            (Note, "learner", |m| m.is_learner = true),
+            (Warning, "errors", |m| state(m).errors.push("something".into())),
+            (Warning, "clock", |m| web(m).clock_offset = Some(-3.0)),
+            (Critical, "certificate", |m| web(m).certificate_days = Some(2)),
+            (Warning, "certificate", |m| web(m).certificate_days = Some(29)),
+            (Warning, "disk", |m| web(m).wal_fsync = Some(0.016)),
+            (Warning, "disk", |m| web(m).backend_commit = Some(0.032)),
+            (Warning, "network", |m| web(m).peer_round_trip = Some(f64::INFINITY)),
+            (Warning, "network", |m| state(m).round_trip = std::time::Duration::from_millis(101)),
+            (Note, "metrics", |m| m.scrape = Err("connection refused".into())),
+        ];
+        for (severity, check, fault) in table {
+            let mut diagnostics = cluster(4);
+            // Make the fourth member a learner, which leaves three voters.
+            diagnostics.members[3].is_learner = true;
+            fault(&mut diagnostics.members[1]);
+            let is_reported = |all: &[(Severity, &str, String)]| all.contains(&(severity, check, "m2".to_owned()));
+            assert!(is_reported(&finding_keys(&diagnostics)), "{check}: {:?}", finding_keys(&diagnostics));
+            diagnostics.members[1] = member(2);
+            assert!(!is_reported(&finding_keys(&diagnostics)), "{check}: {:?}", finding_keys(&diagnostics));
+        }
+    }
+
+    #[test]
+    fn cluster_wide_problems_are_reported() {
+        assert_eq!(finding_keys(&cluster(1)), one(Note, "size", ""));
+        assert_eq!(finding_keys(&cluster(4)), one(Warning, "size", ""));
+        assert_eq!(finding_keys(&cluster(9)), one(Warning, "size", ""));
+        let mut diagnostics = cluster(3);
+        diagnostics.alarms = Some(vec![("NOSPACE".into(), 2)]);
+        assert_eq!(finding_keys(&diagnostics), one(Critical, "alarm", "m2"));
+        // If the Alarm RPC fails, alarms are taken from the Status errors.
+        diagnostics.alarms = None;
+        assert_eq!(finding_keys(&diagnostics), []);
+        for at in [0, 2] {
+            diagnostics.members[at].state.as_mut().unwrap().errors = vec!["memberID:2  alarm:NOSPACE ".into()];
+        }
+        assert_eq!(finding_keys(&diagnostics), one(Critical, "alarm", "m2"));
+        let mut diagnostics = cluster(3);
+        for at in [1, 2] {
+            diagnostics.members[at].state = Err("connection refused; start it".into());
+        }
+        // A successful Alarm RPC proves a quorum, so the members are only unreachable from this host.
+        let has_finding = |diagnostics: &Diagnostics, check| diagnose(diagnostics).iter().any(|finding| finding.check == check);
+        assert!(has_finding(&diagnostics, "reach") && !has_finding(&diagnostics, "quorum"), "{:?}", diagnose(&diagnostics));
+        diagnostics.alarms = None;
+        assert!(!has_finding(&diagnostics, "reach"));
+        let findings = diagnose(&diagnostics);
+        assert_eq!((findings[0].check, findings[0].severity), ("quorum", Critical));
+        assert_eq!(findings[1].problem, "http://h2:2379 is unreachable: connection refused");
+        assert_eq!(findings[1].remedy, "start it");
+        let mut diagnostics = cluster(3);
+        diagnostics.members.iter_mut().for_each(|member| member.state.as_mut().unwrap().leader = 0);
+        assert_eq!(finding_keys(&diagnostics), one(Critical, "leader", ""));
+        let mut diagnostics = cluster(3);
+        diagnostics.members[2].name.clear();
+        diagnostics.members[2].state = Err("it never started".into());
+        assert_eq!(diagnose(&diagnostics)[0].check, "unstarted");
+        let gone =
+            Diagnostics { members: vec![Member { endpoint: "a:1".into(), ..Member::default() }], ..Diagnostics::default() };
+        assert_eq!(diagnose(&gone)[0].check, "unreachable");
+    }
+
+    #[test]
+    fn hash_mismatch_is_distinguished_from_compaction_skew() {
+        let mut diagnostics = cluster(3);
+        diagnostics.members[1].hash = Some(Hash { hash: 8, revision: 500, compacted: 2 });
+        assert_eq!(finding_keys(&diagnostics), one(Warning, "hash", ""), "m2 could not be compared");
+        diagnostics.members[1].hash = Some(Hash { hash: 8, revision: 500, compacted: 1 });
+        assert_eq!(finding_keys(&diagnostics), one(Critical, "hash", "m2"), "only the minority is blamed");
+        diagnostics.members[2].hash = Some(Hash { hash: 7, revision: 500, compacted: 1 });
+        assert_eq!(finding_keys(&diagnostics), one(Critical, "hash", ""), "without a quorum no member is blamed");
+        let mut diagnostics = cluster(3);
+        diagnostics.members[0].state.as_mut().unwrap().version = "3.6.0".into();
+        assert_eq!(finding_keys(&diagnostics), one(Note, "version", ""));
+        diagnostics.members[0].state.as_mut().unwrap().cluster = 8;
+        diagnostics.members[0].state.as_mut().unwrap().leader = 9;
+        let first = diagnostics.members[0].state.as_mut().unwrap();
+        (first.index, first.applied) = (90_000, 90_000);
+        assert_eq!(finding_keys(&diagnostics), [one(Critical, "cluster", ""), one(Note, "version", "")].concat());
+    }
+
+    #[test]
+    fn split_brain_blames_neither_side() {
+        for is_majority_listed in [false, true] {
+            let mut diagnostics = cluster(3);
+            for member in &mut diagnostics.members {
+                let (leader, size) = if member.id == 1 { (1, 1) } else { (2, 3) };
+                member.is_listed = member.id == 1 || is_majority_listed;
+                let state = member.state.as_mut().unwrap();
+                state.leader = leader;
+                state.members =
+                    (1..=size).map(|id| api::pb::etcdserverpb::Member { id, ..Default::default() }).collect();
+            }
+            assert_eq!(finding_keys(&diagnostics), one(Critical, "split-brain", ""));
+        }
+    }
+
+    #[test]
+    fn different_revisions_at_one_index_are_critical_only_on_idle_members() {
+        let mut diagnostics = cluster(3);
+        diagnostics.members[0].state.as_mut().unwrap().revision += 1;
+        assert_eq!(finding_keys(&diagnostics), []);
+        diagnostics.members.iter_mut().for_each(|member| member.state.as_mut().unwrap().is_idle = true);
+        assert_eq!(finding_keys(&diagnostics), one(Critical, "revision", ""));
+    }
+
+    #[test]
+    fn a_learner_alone_does_not_make_a_cluster_healthy() {
+        let learner = Member { is_listed: false, is_learner: true, ..member(4) };
+        let diagnostics = Diagnostics { members: vec![learner], ..Diagnostics::default() };
+        assert_eq!(finding_keys(&diagnostics), [one(Critical, "unreachable", ""), one(Note, "learner", "m4")].concat());
+    }
+
+    #[test]
+    fn checks_that_did_not_run_are_warnings() {
+        let mut diagnostics = cluster(3);
+        (diagnostics.members[2].hash, diagnostics.unhashed) = (None, vec!["m3 did not return its hash".into()]);
+        assert_eq!(finding_keys(&diagnostics), one(Warning, "hash", ""));
+        let unlisted = Member { is_listed: false, ..member(1) };
+        assert_eq!(finding_keys(&Diagnostics { members: vec![unlisted], ..Diagnostics::default() }), one(Warning, "members", ""));
+    }
+
+    #[test]
+    fn member_without_a_leader_in_a_working_cluster_is_critical() {
+        let mut diagnostics = cluster(3);
+        diagnostics.members[2].state.as_mut().unwrap().leader = 0;
+        assert_eq!(finding_keys(&diagnostics), one(Critical, "leader", "m3"));
+    }
+
+    #[test]
+    fn long_uncompacted_history_is_reported() {
+        let mut diagnostics = cluster(3);
+        let mut with = |revision: i64, compacted: i64| {
+            for member in &mut diagnostics.members {
+                member.state.as_mut().unwrap().revision = revision;
+                member.hash = Some(Hash { hash: 9, revision, compacted });
+            }
+            finding_keys(&diagnostics)
+        };
+        assert_eq!(with(999, -1), []);
+        assert_eq!(with(1000, -1), one(Note, "compaction", ""));
+        assert_eq!(with(100_000, 0), one(Warning, "compaction", ""));
+        // A compaction long ago does not suppress the finding.
+        assert_eq!(with(100_004, 5), []);
+        assert_eq!(with(100_005, 5), one(Note, "compaction", ""));
+        assert_eq!(with(9_100_005, 9_000_006), []);
+    }
+}

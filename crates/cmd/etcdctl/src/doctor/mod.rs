@@ -1,0 +1,155 @@
+//! `check doctor`: examines every member, and reports present and upcoming problems with their remedies.
+//!
+//! ```text
+//! gather:   newest member list ─► Status, /metrics of each member ─► alarms; HashKV of all voters at one revision
+//! diagnose: Diagnostics (plain data) ─► findings, most severe first
+//! report:   text or JSON
+//! ```
+//! Member lists are read without consensus, so each may be stale. The newest one defines the membership. A check that could not run is itself a finding.
+
+mod gather;
+mod diagnose;
+mod report;
+
+pub use gather::members;
+
+use crate::globals::Ctl;
+use crate::hints;
+use crate::metrics::Metrics;
+use crate::output::Format;
+use api::pb::etcdserverpb as pb;
+use cli::{Call, Exit, print};
+use std::time::Duration;
+
+/// Data collected from one member, or from an endpoint that belongs to no listed member.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Member {
+    /// Member ID, or 0 if unknown.
+    pub id: u64,
+    /// Member name, or empty if the member has never started.
+    pub name: String,
+    /// The endpoint that was queried, or empty if the member has no client URL.
+    pub endpoint: String,
+    pub is_listed: bool,
+    pub is_learner: bool,
+    pub state: Result<State, String>,
+    pub hash: Option<Hash>,
+    pub scrape: Result<Scrape, String>,
+}
+
+impl Default for Member {
+    fn default() -> Member {
+        Member {
+            id: 0,
+            name: String::new(),
+            endpoint: String::new(),
+            is_listed: false,
+            is_learner: false,
+            state: Err(String::new()),
+            hash: None,
+            scrape: Err(String::new()),
+        }
+    }
+}
+
+/// A member's state, as reported by the Status RPC.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct State {
+    pub cluster: u64,
+    pub version: String,
+    pub storage_version: String,
+    pub leader: u64,
+    pub term: u64,
+    pub index: u64,
+    pub applied: u64,
+    pub revision: i64,
+    /// Whether the member had nothing to apply while it was examined, so that `revision` is exactly that of `applied`.
+    pub is_idle: bool,
+    pub size: i64,
+    pub size_in_use: i64,
+    pub quota: i64,
+    pub errors: Vec<String>,
+    pub downgrade: Option<String>,
+    /// The members as this server knows them; empty if it did not list them.
+    pub members: Vec<pb::Member>,
+    /// Lowest latency of several Status calls.
+    pub round_trip: Duration,
+}
+
+/// A member's response to the HashKV RPC.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Hash {
+    pub hash: u32,
+    pub revision: i64,
+    pub compacted: i64,
+}
+
+/// Data obtained by fetching a member's `/metrics`, including its clock and TLS certificate.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Scrape {
+    /// The member's clock minus the local clock, in seconds. The HTTP `Date` header has one-second resolution, so smaller offsets are not significant.
+    pub clock_offset: Option<f64>,
+    /// Whole days until the member's certificate expires. Negative if it has expired.
+    pub certificate_days: Option<i64>,
+    pub cluster_version: Option<String>,
+    /// p99 latency of WAL fsyncs since the member started, in seconds.
+    pub wal_fsync: Option<f64>,
+    /// p99 latency of backend commits since the member started, in seconds.
+    pub backend_commit: Option<f64>,
+    /// p99 peer round-trip time since the member started, in seconds.
+    pub peer_round_trip: Option<f64>,
+    /// All metrics that the member returned.
+    pub metrics: Metrics,
+}
+
+/// All data that `check doctor` collected from the cluster.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Diagnostics {
+    pub members: Vec<Member>,
+    /// Whether any endpoint returned the member list.
+    pub is_listed: bool,
+    /// Active alarms, as (type, ID of the member that raised it). `None` if the request, which needs consensus, failed.
+    pub alarms: Option<Vec<(String, u64)>>,
+    /// For each voter that did not return its hash, the reason.
+    pub unhashed: Vec<String>,
+}
+
+/// Severity of a finding, ordered from most to least severe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    Critical,
+    Warning,
+    Note,
+}
+
+/// A problem or observation to report to the operator, with its remedy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    pub severity: Severity,
+    /// Stable name of the check, for scripts to match on.
+    pub check: &'static str,
+    /// Name or endpoint of the affected member, or empty for a cluster-wide finding.
+    pub member: String,
+    pub problem: String,
+    pub remedy: String,
+}
+
+/// Runs `check doctor`.
+pub fn run(call: &mut Call) -> Result<(), Exit> {
+    if !call.args().is_empty() {
+        return Err(Exit::arguments("check doctor command accepts no arguments"));
+    }
+    let ctl = Ctl::open_quiet(call)?;
+    if !matches!(ctl.display.format, Format::Simple | Format::Json) {
+        return Err(Exit::feature("check doctor supports only the simple and json output formats"));
+    }
+    let diagnostics = ctl.block_on_quietly(gather::examine(&ctl));
+    let findings = diagnose::diagnose(&diagnostics);
+    // The findings already include the hints.
+    hints::suppress();
+    print(report::render(&diagnostics, &findings, ctl.display.format == Format::Json))?;
+    match findings.iter().any(|finding| finding.severity == Severity::Critical) {
+        true => Err(Exit::code(1)),
+        false => Ok(()),
+    }
+}

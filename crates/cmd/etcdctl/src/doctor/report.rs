@@ -1,0 +1,139 @@
+//! Formats the `check doctor` report as text or JSON.
+
+use super::{Diagnostics, Finding, Member, Severity, State};
+use crate::output::Object;
+
+/// Renders the report as text or JSON, with a trailing newline.
+pub fn render(diagnostics: &Diagnostics, findings: &[Finding], as_json: bool) -> String {
+    if as_json { json(diagnostics, findings) + "\n" } else { lines(diagnostics, findings) }
+}
+
+fn count(findings: &[Finding], severity: Severity) -> usize {
+    findings.iter().filter(|finding| finding.severity == severity).count()
+}
+
+fn lines(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
+    let mut out = member_summaries(diagnostics);
+    for finding in findings {
+        let severity = match finding.severity {
+            Severity::Critical => "CRITICAL",
+            Severity::Warning => "WARNING ",
+            Severity::Note => "NOTE    ",
+        };
+        let prefix = if finding.member.is_empty() { String::new() } else { format!("{}: ", finding.member) };
+        out += &format!("{severity} {}: {prefix}{}\n         fix: {}\n", finding.check, finding.problem, finding.remedy);
+    }
+    let [critical, warnings, notes] =
+        [Severity::Critical, Severity::Warning, Severity::Note].map(|severity| count(findings, severity));
+    match findings.is_empty() {
+        true => out + "no problems found\n",
+        false => out + &format!("{critical} critical, {warnings} warnings, {notes} notes\n"),
+    }
+}
+
+fn member_summaries(diagnostics: &Diagnostics) -> String {
+    let mut out = String::new();
+    for member in &diagnostics.members {
+        out += &match &member.state {
+            Ok(state) => format!("{}\n", summary(member, state)),
+            Err(_) => format!("{} ({}) is unreachable\n", member.display_name(), member.endpoint),
+        };
+    }
+    out
+}
+
+fn summary(member: &Member, state: &State) -> String {
+    let role = match (state.leader == member.id, member.is_learner) {
+        (true, _) => "leader",
+        (_, true) => "learner",
+        _ => "follower",
+    };
+    let size = |bytes: i64| gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0));
+    format!(
+        "{} ({}): {role}, version {}, revision {}, raft index {}, {} of {}, {} in use",
+        member.display_name(),
+        member.endpoint,
+        state.version,
+        state.revision,
+        state.index,
+        size(state.size),
+        size(state.quota),
+        size(state.size_in_use),
+    )
+}
+
+/// Renders the report as `{"members":[…],"findings":[…],"critical":N,"warnings":N,"notes":N}`.
+fn json(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
+    let list = |items: Vec<String>| format!("[{}]", items.join(","));
+    Object::default()
+        .raw("members", &list(diagnostics.members.iter().map(member_json).collect()))
+        .raw("findings", &list(findings.iter().map(finding_json).collect()))
+        .number("critical", count(findings, Severity::Critical))
+        .number("warnings", count(findings, Severity::Warning))
+        .number("notes", count(findings, Severity::Note))
+        .finish()
+}
+
+fn finding_json(finding: &Finding) -> String {
+    let severity = match finding.severity {
+        Severity::Critical => "critical",
+        Severity::Warning => "warning",
+        Severity::Note => "note",
+    };
+    Object::default()
+        .text("severity", severity)
+        .text("check", finding.check)
+        .text("member", &finding.member)
+        .text("found", &finding.problem)
+        .text("cure", &finding.remedy)
+        .finish()
+}
+
+fn member_json(member: &Member) -> String {
+    let mut object = Object::default()
+        .text("name", &member.name)
+        .text("id", &format!("{:x}", member.id))
+        .text("endpoint", &member.endpoint)
+        .raw("answers", if member.state.is_ok() { "true" } else { "false" })
+        .raw("learner", if member.is_learner { "true" } else { "false" });
+    if let Ok(state) = &member.state {
+        object = object
+            .text("version", &state.version)
+            .text("storageVersion", &state.storage_version)
+            .text("leader", &format!("{:x}", state.leader))
+            .number("raftTerm", state.term)
+            .number("raftIndex", state.index)
+            .number("raftAppliedIndex", state.applied)
+            .number("revision", state.revision)
+            .number("dbSize", state.size)
+            .number("dbSizeInUse", state.size_in_use)
+            .number("dbSizeQuota", state.quota)
+            .number("roundTripSeconds", state.round_trip.as_secs_f64());
+    }
+    if let Some(hash) = member.hash {
+        object = object
+            .number("hash", hash.hash)
+            .number("hashRevision", hash.revision)
+            .number("compactRevision", hash.compacted);
+    }
+    if let Ok(scrape) = &member.scrape {
+        if let Some(version) = &scrape.cluster_version {
+            object = object.text("clusterVersion", version);
+        }
+        if let Some(days) = scrape.certificate_days {
+            object = object.number("certificateDays", days);
+        }
+        for (name, value) in [
+            ("clockOffsetSeconds", scrape.clock_offset),
+            ("walFsyncP99Seconds", scrape.wal_fsync),
+            ("backendCommitP99Seconds", scrape.backend_commit),
+            ("peerRoundTripP99Seconds", scrape.peer_round_trip),
+        ] {
+            // JSON has no infinity, so omit a latency above the highest bucket. It is still reported as a finding.
+            if let Some(value) = value.filter(|value| value.is_finite()) {
+                object = object.number(name, value);
+            }
+        }
+    }
+    object.finish()
+}

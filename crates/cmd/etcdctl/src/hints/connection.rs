@@ -1,0 +1,159 @@
+//! Hints for network, protocol and TLS failures.
+
+use super::HintContext;
+use client::{Address, Cause};
+use std::time::SystemTime;
+
+/// The default peer port, which is often mistaken for the client port.
+const PEER_PORT: &str = ":2380";
+
+/// Returns the cause and remedy for a connection failure.
+pub fn hint(context: &HintContext, endpoint: &str, cause: &Cause) -> String {
+    let address = Address::parse(endpoint);
+    let authority = address.authority();
+    let prefix = context.prefix;
+    match cause {
+        Cause::Unresolved(reason) => unresolved(authority, reason),
+        Cause::Refused => format!(
+            "connection refused; start the member, or use an address from its --listen-client-urls: --endpoints=HOST:2379{}",
+            peer_port(authority)
+        ),
+        Cause::NoSocket => {
+            "no such socket file; use the path from the server's --listen-client-urls".into()
+        }
+        Cause::Unreachable(reason) => {
+            format!(
+                "host unreachable ({reason}); check the address and routing, or use another member: --endpoints=HOST:2379"
+            )
+        }
+        Cause::DialTimeout(waited) => format!(
+            "no connection within {}: the address is wrong, a firewall drops the traffic, or the host is down; use another member (--endpoints=HOST:2379), or --dial-timeout=10s on a slow network",
+            gocompat::format_duration(*waited)
+        ),
+        Cause::NotTls => format!(
+            "the server does not use TLS; use --endpoints=http://{authority} (without --{prefix}cacert, --{prefix}cert and --{prefix}key)"
+        ),
+        Cause::UnexpectedTls => tls_required(context, authority),
+        Cause::UnexpectedHttp1 => format!(
+            "this HTTP server is not an etcd gRPC endpoint; use an address from a member's --listen-client-urls{}",
+            peer_port(authority)
+        ),
+        Cause::Closed => format!(
+            "the server closed the connection without responding: it is not etcd, this is a peer port, or a proxy rejected the connection; use an address from a member's --listen-client-urls{}",
+            peer_port(authority)
+        ),
+        Cause::PrefaceTimeout(waited) => format!(
+            "the server accepted the connection but sent nothing for {}: it is suspended, hung or not etcd; check the process, or use another member: --endpoints=HOST:2379",
+            gocompat::format_duration(*waited)
+        ),
+        Cause::UnknownAuthority(cert) => unknown_authority(context, cert.as_ref()),
+        Cause::ExpiredOrNotYetValid(cert) => format!(
+            "{}; replace the server's --cert-file and --key-file (no restart is needed)",
+            validity_problem("the server certificate", cert)
+        ),
+        Cause::WrongName { host, cert } => wrong_name(host, &cert.names),
+        Cause::Alert(alert) => refused_certificate(context, alert),
+        Cause::Broken(_) => {
+            "the connection broke during the call: the member stopped or the network failed; check whether a write was applied before you retry it"
+                .into()
+        }
+        Cause::Other(reason) if reason.contains("no system root certificates") => unknown_authority(context, None),
+        other => format!("{}; see docs/errors.md", plain(other)),
+    }
+}
+
+fn plain(cause: &Cause) -> String {
+    match cause {
+        Cause::Other(reason) => reason.clone(),
+        other => format!("{other:?}"),
+    }
+}
+
+fn peer_port(authority: &str) -> &'static str {
+    match authority.ends_with(PEER_PORT) {
+        true => " (2380 is the peer port, 2379 is the client port)",
+        false => "",
+    }
+}
+
+fn unresolved(authority: &str, reason: &str) -> String {
+    match authority.rsplit_once(':') {
+        Some((host, port)) if port.parse::<u16>().is_ok() && !host.is_empty() => {
+            format!(
+                "cannot resolve {host} ({reason}); check the host name and DNS, or use an IP address: --endpoints=ADDRESS:{port}"
+            )
+        }
+        _ => format!("the endpoint is not in HOST:PORT form ({reason}); use --endpoints={authority}:2379"),
+    }
+}
+
+fn tls_required(context: &HintContext, authority: &str) -> String {
+    let prefix = context.prefix;
+    let ca = context.tls_file(|tls| &tls.trusted_ca).unwrap_or_else(|| "FILE".into());
+    format!("the server requires TLS; use --endpoints=https://{authority} --{prefix}cacert={ca}")
+}
+
+fn unknown_authority(context: &HintContext, cert: Option<&tls::CertSummary>) -> String {
+    let prefix = context.prefix;
+    let issuer = cert.map(|cert| cert.issuer.as_str()).filter(|issuer| !issuer.is_empty());
+    let issuer = issuer.map_or("an unnamed CA".to_owned(), gocompat::quote);
+    match context.tls_file(|tls| &tls.trusted_ca) {
+        Some(file) => format!(
+            "the server certificate is signed by {issuer}, which is not in {file}; pass --{prefix}cacert=FILE with the CA that signed the server's --cert-file"
+        ),
+        None => format!(
+            "the server certificate is signed by {issuer}, which this system does not trust; pass --{prefix}cacert=FILE with the CA that signed the server's --cert-file"
+        ),
+    }
+}
+
+/// Describes a certificate that has expired or is not yet valid. `subject` starts the sentence.
+fn validity_problem(subject: &str, cert: &tls::CertSummary) -> String {
+    let now = SystemTime::now();
+    match now.duration_since(cert.not_after) {
+        Ok(past) => {
+            let days = past.as_secs() / 86_400;
+            format!(
+                "{subject} expired {days} days ago, at {} (valid from {})",
+                tls::format_time(cert.not_after),
+                tls::format_time(cert.not_before)
+            )
+        }
+        Err(_) => format!(
+            "{subject} is not valid before {}, but the current time is {}: a clock may be wrong",
+            tls::format_time(cert.not_before),
+            tls::format_time(now)
+        ),
+    }
+}
+
+fn wrong_name(host: &str, names: &tls::CertNames) -> String {
+    let mut all = names.dns.clone();
+    all.extend(names.ips.iter().map(ToString::to_string));
+    let (valid, suggestion) = match all.first() {
+        None => ("no names".to_owned(), String::new()),
+        Some(first) => (all.join(", "), format!("use one of those names (--endpoints=https://{first}:PORT), or ")),
+    };
+    format!("the server certificate is valid for {valid}, not for {host}; {suggestion}reissue it with {host} as a subject alternative name")
+}
+
+/// Returns the hint for a client certificate that is missing or that the server rejected.
+fn refused_certificate(context: &HintContext, alert: &str) -> String {
+    let prefix = context.prefix;
+    let Some(file) = context.tls_file(|tls| &tls.cert) else {
+        return format!(
+            "the server requires a client certificate ({alert}); pass --{prefix}cert=FILE --{prefix}key=FILE with a certificate signed by a CA in the server's --trusted-ca-file"
+        );
+    };
+    let Ok(cert) = tls::read_cert_summary(&file) else {
+        return format!("the server rejected the client certificate {file} ({alert}); pass another with --{prefix}cert=FILE --{prefix}key=FILE");
+    };
+    let now = SystemTime::now();
+    let (subject, issuer) = (format!("the server rejected the client certificate {file}, which"), gocompat::quote(&cert.issuer));
+    if now > cert.not_after || now < cert.not_before {
+        return format!("{} ({alert}); pass a valid certificate with --{prefix}cert=FILE --{prefix}key=FILE", validity_problem(&subject, &cert));
+    }
+    format!(
+        "{subject} is signed by {issuer} ({alert}): either {issuer} is not in the server's --trusted-ca-file, or --client-cert-allowed-hostname, --client-crl-file or the certificate's key usage forbids it; pass another with --{prefix}cert=FILE --{prefix}key=FILE"
+    )
+}

@@ -1,0 +1,298 @@
+//! Hints for failed commands: one line on standard error for each endpoint that failed, with the cause and the remedy.
+//!
+//! ```text
+//! hint: https://127.0.0.1:2379: the server does not use TLS; use --endpoints=http://127.0.0.1:2379
+//! ```
+//! The client records the last failure of each endpoint ([`client::Failures`]). If that does not identify the remedy (the
+//! connection was closed silently, or the call timed out), the endpoint is probed for at most [`PROBE_TIMEOUT`]. Commands
+//! without a timeout (`watch`, `lock`) print their hints while they wait.
+//!
+//! Invariants: Go's lines, the exit code and standard output are unchanged, and the `Error:` line stays last. Hints are
+//! omitted where a script may parse them ([`cli::advice`]). No password, token or value is printed.
+
+mod rpc;
+mod connection;
+
+use api::pb::etcdserverpb as pb;
+use client::{Cause, Client, Config, TlsMode, Failure, Failures, Protocol};
+use cli::{Call, Parsed, Value};
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+/// Timeout for probing a failed endpoint. All endpoints are probed concurrently.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Global flags that are repeated in suggested commands: endpoints, TLS settings and user.
+const CONNECTION_FLAGS: [&str; 10] = [
+    "endpoints",
+    "discovery-srv",
+    "discovery-srv-name",
+    "insecure-discovery",
+    "insecure-transport",
+    "insecure-skip-tls-verify",
+    "cacert",
+    "cert",
+    "key",
+    "user",
+];
+/// Maximum number of characters of a key that a hint quotes.
+const KEY_CHARS_MAX: usize = 80;
+
+/// The command and client settings from which hints are generated.
+#[derive(Clone, Debug, Default)]
+pub struct HintContext {
+    /// Prefix of this client's flag names: `dest-` for a mirror's destination, otherwise empty.
+    pub prefix: &'static str,
+    /// The client's configuration.
+    pub config: Config,
+    /// The subcommand, such as `member add`.
+    pub command: String,
+    /// The command's first argument, if it is a key.
+    pub key: Option<String>,
+    /// Connection flags from the command line, formatted for use in suggested commands.
+    pub connection_flags: String,
+    /// The command timeout.
+    pub timeout: Duration,
+    /// Whether `--user` was given without a password.
+    pub lacks_password: bool,
+}
+
+/// Hint contexts of the process's clients: normally one, and two for `make-mirror`.
+static CONTEXTS: Mutex<Vec<HintContext>> = Mutex::new(Vec::new());
+
+/// Registers a client so that hints can be printed if it fails.
+pub fn register(context: HintContext) {
+    CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner).push(context);
+}
+
+/// Formats the connection flags from the command line for use in suggested commands, without passwords or values from the environment. Reads the flags that start with `prefix` and prints them without it.
+pub fn format_connection_flags(parsed: &Parsed, prefix: &str) -> String {
+    let flag = |name: &str| {
+        let flag_name = format!("{prefix}{name}");
+        let value = parsed.value(&flag_name).filter(|_| parsed.is_set(&flag_name))?;
+        Some(match value {
+            Value::Text(text) if name == "user" => format!(" --user={}", text.split(':').next().unwrap_or_default()),
+            Value::Text(text) => format!(" --{name}={text}"),
+            Value::List(list) => format!(" --{name}={}", list.join(",")),
+            Value::Bool(value) => format!(" --{name}={value}"),
+            Value::Int(_) | Value::Uint(_) | Value::Float(_) | Value::Duration(_) => return None,
+        })
+    };
+    CONNECTION_FLAGS.into_iter().filter_map(flag).collect()
+}
+
+/// Returns the subcommand's name and its key argument, if it has one.
+pub fn command(call: &Call) -> (String, Option<String>) {
+    const KEY_COMMANDS: [&str; 4] = ["get", "put", "del", "watch"];
+    let args: Vec<&str> = call.path.iter().skip(1).map(|command| command.name()).collect();
+    let command = args.join(" ");
+    let key = KEY_COMMANDS.contains(&command.as_str()).then(|| call.arg(0));
+    let truncate = |key: String| if key.chars().count() > KEY_CHARS_MAX { key.chars().take(KEY_CHARS_MAX).collect() } else { key };
+    (command, key.map(truncate))
+}
+
+/// Hints that were already printed, so that each is printed only once.
+static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+fn print_once(hints: Vec<String>) {
+    let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    for hint in hints {
+        if !printed.contains(&hint) {
+            cli::advice::hint(&hint);
+            printed.insert(hint);
+        }
+    }
+}
+
+/// Prints hints for the endpoints that are currently failing, while a command without a timeout keeps waiting.
+pub async fn print_while_waiting() {
+    if !cli::advice::is_enabled() {
+        return;
+    }
+    let all = CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    print_once(probe_all(failures_of(all)).await);
+}
+
+fn failures_of(all: Vec<HintContext>) -> Vec<(HintContext, Failure)> {
+    let failed = |context: HintContext| context.config.failures.list().into_iter().map(move |failure| (context.clone(), failure));
+    all.into_iter().flat_map(failed).collect()
+}
+
+/// Prints hints for the endpoints where this process's calls failed.
+pub fn print() {
+    let all = std::mem::take(&mut *CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner));
+    let failures = failures_of(all);
+    if failures.is_empty() || !cli::advice::is_enabled() {
+        return;
+    }
+    // If no runtime can be created, skip the probes and use the recorded causes.
+    let hints = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime.block_on(probe_all(failures)),
+        Err(_) => failures.into_iter().filter_map(|(context, failure)| hint_without_probe(&context, failure)).collect(),
+    };
+    print_once(hints);
+}
+
+/// Probes all failed endpoints concurrently and returns their hints in the order of `failures`.
+async fn probe_all(failures: Vec<(HintContext, Failure)>) -> Vec<String> {
+    let tasks: Vec<_> = failures
+        .into_iter()
+        .map(|(context, failure)| {
+            tokio::spawn(async move {
+                let probe = Probe::run(&context, &failure).await;
+                hint(&context, &failure.endpoint, &probe).map(|hint| format!("{}: {hint}", failure.endpoint))
+            })
+        })
+        .collect();
+    let mut hints = Vec::new();
+    for task in tasks {
+        // The tasks are never aborted, so a join error is a panic. Skip that hint.
+        hints.extend(task.await.ok().flatten());
+    }
+    hints
+}
+
+fn hint_without_probe(context: &HintContext, failure: Failure) -> Option<String> {
+    let probe = Probe { cause: failure.cause, status: None, responds: false };
+    hint(context, &failure.endpoint, &probe).map(|hint| format!("{}: {hint}", failure.endpoint))
+}
+
+/// Explains why `endpoint` failed, in the form `cause; remedy`.
+pub async fn explain(context: &HintContext, endpoint: &str) -> String {
+    let failure = context.config.failures.list().into_iter().find(|failure| failure.endpoint == endpoint);
+    let Some(failure) = failure else { return "request timed out; check the etcd process".to_owned() };
+    let probe = Probe::run(context, &failure).await;
+    hint(context, endpoint, &probe).unwrap_or_else(|| match &probe.cause {
+        Cause::Rejected { message, .. } => format!("{message}; see docs/errors.md"),
+        other => format!("{other:?}; see docs/errors.md"),
+    })
+}
+
+/// Returns a shell command that compacts to the current revision, with the user's connection flags.
+///
+/// The command looks up the revision when it runs, because users delete keys first and an earlier revision would retain them. The inner command has a password placeholder, because its password prompt would not be visible.
+pub fn compaction_command(connection_flags: &str) -> String {
+    // `--user` is the last connection flag, so the password can be appended.
+    let password = if connection_flags.contains(" --user=") { ":PASSWORD" } else { "" };
+    format!(
+        "etcdctl{connection_flags} compaction $(etcdctl{connection_flags}{password} endpoint status -w json | grep -o '\"revision\":[0-9]*' | \
+         head -1 | cut -d: -f2)"
+    )
+}
+
+/// Suppresses the hints, for commands that have already reported their failures.
+pub fn suppress() {
+    CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner).clear();
+}
+
+/// A failure cause, refined by probing the endpoint.
+#[derive(Clone, Debug)]
+pub struct Probe {
+    pub cause: Cause,
+    pub status: Option<pb::StatusResponse>,
+    /// Whether the endpoint responded to the probe, even if only by refusing it.
+    pub responds: bool,
+}
+
+impl Probe {
+    async fn run(context: &HintContext, failure: &Failure) -> Probe {
+        let mut probe = Probe { cause: failure.cause.clone(), status: None, responds: false };
+        match &failure.cause {
+            Cause::Closed | Cause::NotTls => {
+                if let Ok(protocol) = client::probe_protocol(&failure.endpoint, PROBE_TIMEOUT).await {
+                    probe.cause = refine_cause(&failure.cause, protocol, context.uses_tls());
+                }
+            }
+            Cause::NoResponse | Cause::Rejected { .. } if rpc::needs_status(&failure.cause) => {
+                let anonymous = status(context, &failure.endpoint, false).await;
+                let needs_user = anonymous.as_ref().is_err_and(|e| e.is(&api::Error::UserEmpty));
+                probe.responds = needs_user || anonymous.is_ok();
+                probe.status = if needs_user { status(context, &failure.endpoint, true).await } else { anonymous }.ok();
+            }
+            _ => {}
+        }
+        probe
+    }
+}
+
+/// Returns a more specific cause if the server's protocol differs from the one that the client used.
+fn refine_cause(cause: &Cause, protocol: Protocol, with_tls: bool) -> Cause {
+    match (protocol, with_tls) {
+        (Protocol::Http1, _) => Cause::UnexpectedHttp1,
+        (Protocol::Plain, true) => Cause::NotTls,
+        (Protocol::Tls, false) => Cause::UnexpectedTls,
+        _ => cause.clone(),
+    }
+}
+
+/// Requests a member's status, with the command's credentials if `authenticated`.
+///
+/// With auth enabled, Status requires a user, and logging in requires a leader. Only an anonymous probe can therefore
+/// show that a member without a leader is running.
+async fn status(context: &HintContext, endpoint: &str, authenticated: bool) -> Result<pb::StatusResponse, client::Error> {
+    let config = Config {
+        endpoints: vec![endpoint.to_owned()],
+        user: context.config.user.clone().filter(|_| authenticated),
+        token: context.config.token.clone().filter(|_| authenticated),
+        observer: None,
+        failures: Failures::default(),
+        ..context.config.clone()
+    };
+    let request = async { Client::connect(config).await?.status(pb::StatusRequest {}).await };
+    tokio::time::timeout(PROBE_TIMEOUT, request).await.unwrap_or(Err(client::Error::DeadlineExceeded))
+}
+
+/// Returns the hint for an endpoint, or `None` if etcd's error message is sufficient.
+fn hint(context: &HintContext, endpoint: &str, probe: &Probe) -> Option<String> {
+    match &probe.cause {
+        Cause::NoResponse | Cause::Rejected { .. } => rpc::hint(context, probe),
+        cause => Some(connection::hint(context, endpoint, cause)),
+    }
+}
+
+impl HintContext {
+    /// Formats a suggested etcdctl command with the user's connection flags.
+    pub fn command_line(&self, args: &str) -> String {
+        format!("etcdctl{} {args}", self.connection_flags)
+    }
+
+    /// Returns whether the client connects with TLS.
+    pub fn uses_tls(&self) -> bool {
+        match self.config.endpoints.first().map_or(TlsMode::Either, |endpoint| TlsMode::of(endpoint)) {
+            TlsMode::Plain => false,
+            TlsMode::Tls => true,
+            TlsMode::Either => self.config.tls.is_some(),
+        }
+    }
+
+    fn tls_file(&self, field: impl Fn(&tls::Settings) -> &String) -> Option<String> {
+        self.config.tls.as_ref().map(field).filter(|file| !file.is_empty()).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{compaction_command, format_connection_flags};
+    use crate::{globals, mirror};
+    use cli::{Flag, parse};
+    use std::ffi::OsString;
+
+    #[test]
+    fn connection_flags_omit_passwords() {
+        let flags: Vec<&'static Flag> = globals::FLAGS.iter().chain(mirror::FLAGS).collect();
+        let args = "--user=u:secret --password=secret --endpoints=a,b --insecure-skip-tls-verify --hex --dest-user=d:secret \
+                     --dest-cacert=ca";
+        let args: Vec<OsString> = args.split(' ').map(OsString::from).collect();
+        let parsed = parse(&flags, &args).expect("flags are valid");
+        assert_eq!(format_connection_flags(&parsed, ""), " --endpoints=a,b --insecure-skip-tls-verify=true --user=u");
+        assert_eq!(format_connection_flags(&parsed, "dest-"), " --cacert=ca --user=d");
+    }
+
+    #[test]
+    fn compaction_command_looks_up_current_revision() {
+        let reads = "endpoint status -w json | grep -o '\"revision\":[0-9]*' | head -1 | cut -d: -f2)";
+        assert_eq!(compaction_command(""), format!("etcdctl compaction $(etcdctl {reads}"));
+        let connection_flags = " --endpoints=a --user=u";
+        assert_eq!(compaction_command(connection_flags), format!("etcdctl{connection_flags} compaction $(etcdctl{connection_flags}:PASSWORD {reads}"));
+    }
+}

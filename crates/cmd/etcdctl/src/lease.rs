@@ -1,0 +1,92 @@
+//! The `lease` subcommands: `grant`, `revoke`, `timetolive`, `list` and `keep-alive`.
+
+use crate::globals::Ctl;
+use crate::output::{Output, Format};
+use api::pb::etcdserverpb as pb;
+use client::Error;
+use cli::{Call, Exit, Flag, print_line};
+
+/// Flags of `lease timetolive`.
+pub static TIME_TO_LIVE_FLAGS: &[Flag] = &[Flag::switch("keys", "Get keys attached to this lease")];
+/// Flags of `lease keep-alive`.
+pub static KEEP_ALIVE_FLAGS: &[Flag] = &[Flag::switch("once", "Resets the keep-alive time to its original value and exits immediately")];
+
+fn lease_id(arg: &str) -> Result<i64, Exit> {
+    gocompat::parse_int(arg, 16).map_err(|e| Exit::arguments(format!("bad lease ID arg ({e}), expecting ID in Hex")))
+}
+
+/// Converts a request error to an exit with code 2, which these lease commands use instead of 1.
+fn rpc_error(e: Error) -> Exit {
+    Exit::with(2, e.to_string())
+}
+
+/// Runs `lease grant TTL`.
+pub fn grant(call: &mut Call) -> Result<(), Exit> {
+    if call.args().len() != 1 {
+        return Err(Exit::arguments("lease grant command needs TTL argument"));
+    }
+    let ttl = gocompat::parse_int(&call.arg(0), 10).map_err(|e| Exit::arguments(format!("bad TTL ({e})")))?;
+    let ctl = Ctl::open(call)?;
+    let response = ctl
+        .block_on(ctl.timed().lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }))
+        .map_err(|e| Exit::error(format!("failed to grant lease ({e})")))?;
+    ctl.display.print(Output::Grant(&response))
+}
+
+/// Runs `lease revoke ID`.
+pub fn revoke(call: &mut Call) -> Result<(), Exit> {
+    if call.args().len() != 1 {
+        return Err(Exit::arguments("lease revoke command needs 1 argument"));
+    }
+    let id = lease_id(&call.arg(0))?;
+    let ctl = Ctl::open(call)?;
+    let response = ctl
+        .block_on(ctl.timed().lease_revoke(pb::LeaseRevokeRequest { id }))
+        .map_err(|e| Exit::error(format!("failed to revoke lease ({e})")))?;
+    ctl.display.print(Output::Revoke(id, &response))
+}
+
+/// Runs `lease timetolive ID`.
+pub fn time_to_live(call: &mut Call) -> Result<(), Exit> {
+    if call.args().len() != 1 {
+        return Err(Exit::arguments("lease timetolive command needs lease ID as argument"));
+    }
+    let id = lease_id(&call.arg(0))?;
+    let keys = call.parsed.is_true("keys");
+    let ctl = Ctl::open(call)?;
+    let request = pb::LeaseTimeToLiveRequest { id, keys };
+    let response = ctl.block_on(ctl.timed().lease_time_to_live(request)).map_err(rpc_error)?;
+    ctl.display.print(Output::TimeToLive(&response, keys))
+}
+
+/// Runs `lease list`.
+pub fn list(call: &mut Call) -> Result<(), Exit> {
+    let ctl = Ctl::open(call)?;
+    let response = ctl.block_on(ctl.timed().lease_leases(pb::LeaseLeasesRequest {})).map_err(rpc_error)?;
+    ctl.display.print(Output::Leases(&response))
+}
+
+/// Runs `lease keep-alive ID`.
+pub fn keep_alive(call: &mut Call) -> Result<(), Exit> {
+    if call.args().len() != 1 {
+        return Err(Exit::arguments("lease keep-alive command needs lease ID as argument"));
+    }
+    let id = lease_id(&call.arg(0))?;
+    let once = call.parsed.is_true("once");
+    let ctl = Ctl::open(call)?;
+    if once {
+        let response = ctl.block_on(ctl.timed().keep_alive_once(id)).map_err(rpc_error)?;
+        if response.ttl <= 0 {
+            return Err(Exit::with(2, api::Error::LeaseNotFound.message()));
+        }
+        return ctl.display.print(Output::KeepAlive(&response));
+    }
+    let mut renewals = ctl.client.keep_alive(id);
+    while let Some(response) = ctl.block_on(renewals.next()).map_err(rpc_error)? {
+        ctl.display.print(Output::KeepAlive(&response))?;
+    }
+    match ctl.display.format {
+        Format::Simple => print_line(format!("lease {id:016x} expired or revoked.")),
+        _ => Ok(()),
+    }
+}

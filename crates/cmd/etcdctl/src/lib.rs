@@ -1,0 +1,48 @@
+//! `etcdctl`, the command line client for the v3 API, compatible with Go's etcdctl 3.7.5.
+//!
+//! * `commands` is the command table. Each command's `run` function is in the module for its topic.
+//! * `doctor` queries all members and diagnoses problems, and `top` shows their live status. Both use `web` and `metrics` to read HTTP endpoints.
+//! * `progress` draws the progress line of long-running commands on a terminal.
+//! * `hints` explains a failure per endpoint and suggests a fix.
+//! * `globals` builds the client from flags and environment variables. `output` prints responses in five formats.
+//!
+//! Invariant: everything a script can observe (standard output, exit code, the start of an error message) matches Go's etcdctl, except where `docs/COMPAT.md` says otherwise.
+#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe; print through cobra")]
+
+mod auth;
+mod check;
+mod cluster;
+mod commands;
+mod concurrency;
+mod doctor;
+pub mod documents;
+mod globals;
+mod hints;
+mod kv;
+mod lease;
+mod log;
+mod metrics;
+mod mirror;
+mod output;
+mod progress;
+mod snapshot;
+mod top;
+mod txn;
+mod watch;
+mod web;
+
+pub use commands::PROGRAM;
+
+/// Runs a command line, given without the program name, and returns the exit code. Prints the error and hints if the command fails.
+pub fn run(args: Vec<std::ffi::OsString>) -> u8 {
+    // Hints come first so that the last line is Go's `Error:` line, which scripts read.
+    cli::run_with(&PROGRAM, args, hints::print)
+}
+
+/// Parsers of untrusted input, exported for fuzzing.
+#[doc(hidden)]
+pub mod decoders {
+    pub use crate::metrics::Metrics;
+    pub use crate::txn::{read as read_txn, words};
+    pub use crate::web::parse as parse_page;
+}

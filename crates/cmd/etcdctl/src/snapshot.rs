@@ -1,0 +1,110 @@
+//! The `snapshot save` command, and the deprecated `snapshot status` and `snapshot restore`, which delegate to etcdutl.
+
+use crate::globals::Ctl;
+use crate::log;
+use crate::progress::{Progress, format_progress};
+use client::SaveError;
+use client::snapshot::{self, SavedSnapshot};
+use cli::{Call, Exit, print, eprint_line};
+use gocompat::log_string;
+use std::path::Path;
+use std::time::Instant;
+
+/// Runs `snapshot save FILE`.
+pub fn save(call: &mut Call) -> Result<(), Exit> {
+    if call.args().len() != 1 {
+        return Err(Exit::arguments("snapshot save expects one argument <filename>"));
+    }
+    let path = call.arg(0);
+    let ctl = Ctl::open_logging_as(call, "client")?;
+    let endpoints = ctl.client.endpoints().to_vec();
+    let [endpoint] = endpoints.as_slice() else {
+        let all = endpoints.join(" ");
+        let text = format!("snapshot must be requested to one selected node, not multiple [{all}]");
+        return Err(Exit::with(5, text));
+    };
+    let part = format!("{path}.part");
+    let start = Instant::now();
+    let outcome = fetch(&ctl, Path::new(&part), endpoint, start).and_then(|saved| {
+        let failed =
+            |e: std::io::Error| Exit::with(5, format!("could not rename {part} to {path} ({})", gocompat::format_os_error(&e)));
+        std::fs::rename(&part, &path).map(|()| saved).map_err(failed)
+    });
+    if outcome.is_err() {
+        // Remove the partial file. If that fails too, the original error is the more useful one.
+        let _ = std::fs::remove_file(&part);
+    }
+    let saved = outcome?;
+    snapshot::sync_directory_of(Path::new(&path))
+        .map_err(|e| Exit::with(5, format!("sync the directory of {path}: {}", gocompat::format_os_error(&e))))?;
+    log::info("", "snapshot/v3_snapshot.go:121", "saved", &[("path", log_string(&path))]);
+    let mut text = format!("Snapshot saved at {path}\n");
+    if !saved.version.is_empty() {
+        text += &format!("Server version {}\n", saved.version);
+    }
+    print(text)
+}
+
+fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<SavedSnapshot, Exit> {
+    let part_name = part.display();
+    let mut file = snapshot::create(part)
+        .map_err(|e| Exit::with(5, format!("could not open {part_name} (open {part_name}: {})", gocompat::format_os_error(&e))))?;
+    log::info(
+        "",
+        "snapshot/v3_snapshot.go:83",
+        "created temporary db file",
+        &[("path", log_string(&part_name.to_string()))],
+    );
+    let client = ctl.timed_if_set();
+    let saved = ctl.block_on(async {
+        let stream = client.snapshot().await.map_err(|e| {
+            let error = [("error", log_string(&e.to_string()))];
+            log::line(
+                "error",
+                "client",
+                "v3@v3.7.5/retry_interceptor.go:134",
+                "streamer failed to create ClientStream",
+                &error,
+            );
+            Exit::with(5, e.to_string())
+        })?;
+        log::info("client", "v3@v3.7.5/maintenance.go:236", "opened snapshot stream; downloading", &[]);
+        log::info("", "snapshot/v3_snapshot.go:96", "fetching snapshot", &[("endpoint", log_string(endpoint))]);
+        let mut progress = Progress::new();
+        let on_progress = |saved, left| progress.update(|| format!("saved {}", format_progress(saved, left)));
+        let outcome = snapshot::receive(stream, &mut file, on_progress).await;
+        progress.clear();
+        if !matches!(outcome, Err(SaveError::Rpc(_) | SaveError::Io(_))) {
+            log::info("client", "v3@v3.7.5/maintenance.go:302", "completed snapshot read; closing", &[]);
+        }
+        outcome.map_err(|e| match e {
+            SaveError::Io(_) => Exit::with(5, format!("write {part_name}: {e}")),
+            _ => Exit::with(5, e.to_string()),
+        })
+    })?;
+    file.sync_all().map_err(|e| Exit::with(5, format!("sync {part_name}: {}", gocompat::format_os_error(&e))))?;
+    log::info(
+        "",
+        "snapshot/v3_snapshot.go:111",
+        "fetched snapshot",
+        &[
+            ("endpoint", log_string(endpoint)),
+            ("size", log_string(&gocompat::format_bytes(saved.size))),
+            ("took", log_string(&gocompat::format_duration(start.elapsed()))),
+            ("etcd-version", log_string(&saved.version)),
+        ],
+    );
+    Ok(saved)
+}
+
+/// Runs the deprecated `snapshot status FILE`.
+pub fn status(call: &mut Call) -> Result<(), Exit> {
+    eprint_line("Deprecated: Use `etcdutl snapshot status` instead.\n");
+    etcdutl::snapshot_status(call)
+}
+
+/// Runs the deprecated `snapshot restore FILE`.
+pub fn restore(call: &mut Call) -> Result<(), Exit> {
+    eprint_line("Deprecated: Use `etcdutl snapshot restore` instead.\n");
+    etcdutl::snapshot_restore(call)
+}

@@ -1,0 +1,293 @@
+//! The `top` command: a live overview of each member's role, database size, request rates and latencies.
+//!
+//! Each frame is a pure function of the current sample and the previous one, which is the baseline for rates and latencies. On a terminal, frames are drawn on the alternate screen until `q` or a signal, and the terminal is then restored. Otherwise, or with `--once`, a single frame is printed.
+
+use crate::concurrency::Signals;
+use crate::doctor::{Member, State, members};
+use crate::globals::Ctl;
+use crate::hints;
+use crate::metrics::Metrics;
+use crate::output::Format;
+use api::pb::etcdserverpb as pb;
+use cli::{Call, Exit, Flag, Kind, print};
+use etcdutl::terminal::Modes;
+use std::io::{IsTerminal as _, Read as _};
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+
+/// Flags of `top`.
+pub static FLAGS: &[Flag] = &[
+    Flag::new("interval", Kind::Duration, "2s", "refresh interval"),
+    Flag::switch("once", "print the overview once and exit (default if standard output is not a terminal)"),
+];
+
+/// Minimum refresh interval.
+const INTERVAL_MIN: Duration = Duration::from_millis(200);
+/// Escape sequences that enter the alternate screen with the cursor hidden, and leave it again.
+const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE_ALT_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
+/// Escape sequence that moves the cursor to the top left and clears the screen.
+const CLEAR: &str = "\x1b[H\x1b[2J";
+
+/// The state of the cluster at one point in time.
+#[derive(Debug)]
+struct Sample {
+    at: Instant,
+    members: Vec<Member>,
+    leases: Option<usize>,
+}
+
+/// Runs `top`.
+pub fn run(call: &mut Call) -> Result<(), Exit> {
+    if !call.args().is_empty() {
+        return Err(Exit::arguments("top command accepts no arguments"));
+    }
+    let interval = gocompat::clamp(call.parsed.nanoseconds("interval")).max(INTERVAL_MIN);
+    let is_once = call.parsed.is_true("once") || !std::io::stdout().is_terminal();
+    let ctl = Ctl::open_quiet(call)?;
+    if ctl.display.format != Format::Simple {
+        return Err(Exit::feature("top supports only the simple output format"));
+    }
+    // The table already shows unreachable members.
+    hints::suppress();
+    if is_once {
+        let sample = ctl.block_on_quietly(take_sample(&ctl));
+        print(frame(&sample, None))?;
+        return match sample.members.iter().any(|member| member.state.is_ok()) {
+            true => Ok(()),
+            false => Err(Exit::error("no endpoint is reachable")),
+        };
+    }
+    ctl.block_on_quietly(run_interactive(&ctl, interval))
+}
+
+async fn take_sample(ctl: &Ctl) -> Sample {
+    let at = Instant::now();
+    let leases = ctl.client.with_timeout(ctl.timeout() / 2);
+    let (members, leases) = tokio::join!(members(ctl), leases.lease_leases(pb::LeaseLeasesRequest {}));
+    Sample { at, members, leases: leases.ok().map(|response| response.leases.len()) }
+}
+
+/// Redraws the overview until the user presses `q` or a signal arrives.
+async fn run_interactive(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
+    let mut signals = Signals::listen()?;
+    let mut keys = keys();
+    let _screen = Screen::open()?;
+    let drawing = async {
+        let mut before: Option<Sample> = None;
+        loop {
+            let sample = take_sample(ctl).await;
+            let frame = frame(&sample, before.as_ref());
+            print(format!("{CLEAR}{frame}\nq: quit\n").replace('\n', "\r\n"))?;
+            before = Some(sample);
+            tokio::time::sleep(interval).await;
+        }
+    };
+    let quitting = async {
+        while let Some(key) = keys.recv().await {
+            if matches!(key, b'q' | b'Q') {
+                return;
+            }
+        }
+        // Standard input is closed, so only a signal can stop the command.
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        outcome = drawing => outcome,
+        () = quitting => Ok(()),
+        () = signals.recv() => Ok(()),
+    }
+}
+
+/// Reads key presses on a detached thread that runs until the process exits.
+fn keys() -> mpsc::Receiver<u8> {
+    let (sender, receiver) = mpsc::channel(8);
+    std::thread::spawn(move || {
+        let mut key = [0];
+        while let Ok(1) = std::io::stdin().read(&mut key) {
+            if sender.blocking_send(key[0]).is_err() {
+                return;
+            }
+        }
+    });
+    receiver
+}
+
+/// Keeps the terminal on the alternate screen, with unbuffered input, until dropped.
+struct Screen {
+    /// Restores the terminal modes on drop. `None` if standard input is not a terminal.
+    _modes: Option<Modes>,
+}
+
+impl Screen {
+    fn open() -> Result<Screen, Exit> {
+        let modes = Modes::set(&["-icanon", "-echo", "min", "1"]);
+        let screen = Screen { _modes: modes.map_err(|e| Exit::error(format!("stty: {}", gocompat::format_os_error(&e))))? };
+        print(ENTER_ALT_SCREEN)?;
+        Ok(screen)
+    }
+}
+
+impl Drop for Screen {
+    fn drop(&mut self) {
+        // Ignore errors, because a closed terminal does not need to be restored.
+        drop(print(LEAVE_ALT_SCREEN));
+    }
+}
+
+const COLUMNS: [&str; 14] = [
+    "MEMBER", "ROLE", "VERSION", "REVISION", "INDEX", "SIZE", "IN USE", "QUOTA", "WATCHERS", "REQ/S", "PUT/S",
+    "READ/S", "FSYNC", "PEERS",
+];
+
+/// Renders a cluster summary line and a table with one row per member.
+fn frame(now: &Sample, before: Option<&Sample>) -> String {
+    let mut rows = vec![COLUMNS.map(str::to_owned).to_vec()];
+    for member in &now.members {
+        let earlier = before.and_then(|before| {
+            let is_same = |other: &&Member| (other.id, &other.endpoint) == (member.id, &member.endpoint);
+            let same = before.members.iter().find(is_same)?;
+            Some((metrics(same)?, (now.at - before.at).as_secs_f64()))
+        });
+        rows.push(row(member, earlier));
+    }
+    summary_line(now) + &aligned(&rows)
+}
+
+fn summary_line(now: &Sample) -> String {
+    let states: Vec<(&Member, &State)> =
+        now.members.iter().filter_map(|member| Some((member, member.state.as_ref().ok()?))).collect();
+    let leader = states.iter().find(|(member, state)| member.id != 0 && state.leader == member.id);
+    let leader = leader.map_or("none reachable".to_owned(), |(member, _)| member.display_name());
+    let term = states.iter().map(|(_, state)| state.term).max().unwrap_or(0);
+    let leases = now.leases.map_or("?".to_owned(), |leases| leases.to_string());
+    let count = now.members.len();
+    format!("{count} members, {} reachable; leader: {leader}, term {term}; leases: {leases}\n", states.len())
+}
+
+fn metrics(member: &Member) -> Option<&Metrics> {
+    member.scrape.as_ref().ok().map(|scrape| &scrape.metrics)
+}
+
+fn row(member: &Member, earlier: Option<(&Metrics, f64)>) -> Vec<String> {
+    let Ok(state) = &member.state else {
+        let mut row = vec![member.display_name(), "unreachable".into()];
+        row.resize(COLUMNS.len(), "-".into());
+        return row;
+    };
+    let role = match (state.leader == member.id, member.is_learner) {
+        (true, _) => "leader",
+        (_, true) => "learner",
+        _ => "follower",
+    };
+    let size = |bytes: i64| gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0)).replace(' ', "");
+    let percent = if state.quota > 0 { state.size.saturating_mul(100) / state.quota } else { 0 };
+    let now = metrics(member);
+    let rate = |labels: &str| {
+        let (now, (earlier, seconds)) = (now?, earlier?);
+        let sum = |page: &Metrics| page.sum_where("grpc_server_handled_total", labels).unwrap_or(0.0);
+        // Clamp to zero, because counters reset when a member restarts.
+        let per_second = (sum(now) - sum(earlier)).max(0.0) / seconds.max(f64::MIN_POSITIVE);
+        Some(format!("{per_second:.0}"))
+    };
+    let p99 = |name: &str| {
+        let (now, none) = (now?.histogram(name), Metrics::default());
+        let took = now.since(&earlier.map_or(&none, |(earlier, _)| earlier).histogram(name)).quantile(0.99)?;
+        Some(if took.is_finite() { format!("{:.0}ms", took * 1000.0) } else { ">8s".into() })
+    };
+    let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".into());
+    vec![
+        member.display_name(),
+        role.into(),
+        state.version.clone(),
+        state.revision.to_string(),
+        state.index.to_string(),
+        size(state.size),
+        size(state.size_in_use),
+        format!("{percent}%"),
+        or_dash(now.and_then(|now| now.sum("etcd_debugging_mvcc_watcher_total")).map(|n| format!("{n:.0}"))),
+        or_dash(rate("")),
+        or_dash(rate("grpc_method=\"Put\"")),
+        or_dash(rate("grpc_method=\"Range\"")),
+        or_dash(p99("etcd_disk_wal_fsync_duration_seconds")),
+        or_dash(p99("etcd_network_peer_round_trip_time_seconds")),
+    ]
+}
+
+/// Pads each column to its widest cell and separates columns with two spaces.
+fn aligned(rows: &[Vec<String>]) -> String {
+    let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..COLUMNS.len()).map(width).collect();
+    let line = |row: &Vec<String>| {
+        let cells: Vec<String> = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
+        cells.join("  ").trim_end().to_owned() + "\n"
+    };
+    rows.iter().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::doctor::Scrape;
+
+    fn page(puts: u32, quick: u32, slow: u32) -> Scrape {
+        let text = format!(
+            "grpc_server_handled_total{{grpc_method=\"Put\",grpc_code=\"OK\"}} {puts}\n\
+             grpc_server_handled_total{{grpc_method=\"Range\",grpc_code=\"OK\"}} 5\n\
+             etcd_debugging_mvcc_watcher_total 3\n\
+             etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"0.002\"}} {quick}\n\
+             etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {}\n",
+            quick + slow
+        );
+        Scrape { metrics: Metrics::parse(&text), ..Scrape::default() }
+    }
+
+    fn sample(at: Instant, scrape: Scrape) -> Sample {
+        let state = State {
+            leader: 1,
+            version: "3.7.5".into(),
+            revision: 9,
+            index: 12,
+            size: 1 << 20,
+            quota: 1 << 21,
+            ..State::default()
+        };
+        let leader = Member {
+            id: 1,
+            name: "m1".into(),
+            state: Ok(State { term: 2, ..state.clone() }),
+            scrape: Ok(scrape),
+            ..Member::default()
+        };
+        let follower = Member { id: 2, name: "m2".into(), endpoint: "b".into(), state: Ok(state), ..Member::default() };
+        let down = Member { id: 3, name: "m3".into(), endpoint: "c".into(), ..Member::default() };
+        Sample { at, members: vec![leader, follower, down], leases: Some(4) }
+    }
+
+    fn cells(frame: &str, line: usize) -> Vec<&str> {
+        frame.lines().nth(line).unwrap_or_default().split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect()
+    }
+
+    #[test]
+    fn a_first_frame_has_no_rates() {
+        let frame = frame(&sample(Instant::now(), page(100, 99, 1)), None);
+        assert_eq!(frame.lines().next(), Some("3 members, 2 reachable; leader: m1, term 2; leases: 4"));
+        assert_eq!(cells(&frame, 1), COLUMNS);
+        let all = ["m1", "leader", "3.7.5", "9", "12", "1.0MB", "0B", "50%", "3", "-", "-", "-", "2ms", "-"];
+        assert_eq!(cells(&frame, 2), all);
+        assert_eq!(cells(&frame, 3)[..3], ["m2", "follower", "3.7.5"]);
+        assert_eq!(cells(&frame, 4)[..3], ["m3", "unreachable", "-"]);
+    }
+
+    #[test]
+    fn rates_and_latencies_cover_the_sample_interval() {
+        let start = Instant::now();
+        let before = sample(start, page(100, 100, 0));
+        let now = sample(start + Duration::from_secs(2), page(300, 100, 10));
+        let frame = frame(&now, Some(&before));
+        assert_eq!(cells(&frame, 2)[9..], ["100", "100", "0", ">8s", "-"]);
+        let restarted = sample(start + Duration::from_secs(2), page(0, 0, 0));
+        let frame = super::frame(&restarted, Some(&before));
+        assert_eq!(cells(&frame, 2)[9..], ["0", "0", "0", "-", "-"]);
+    }
+}

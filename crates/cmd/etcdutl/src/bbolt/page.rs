@@ -1,0 +1,206 @@
+//! The page-level `bbolt` subcommands `pages`, `page`, `page-item` and `dump`.
+
+use super::{number, open_source, page_ids, print, format_bytes, source};
+use crate::pages::{Bucket, Kind, Meta, Page, RawDb};
+use cli::{Call, Exit, Out};
+use std::collections::BTreeSet;
+
+const SEPARATOR: &str = "===============================================";
+
+pub fn pages(call: &mut Call) -> Result<(), Exit> {
+    let raw = open_source(call)?;
+    let free = free(&raw).map_err(Exit::error)?;
+    let mut out = Out::new();
+    out.line("ID       TYPE       ITEMS  OVRFLW")?;
+    out.line("======== ========== ====== ======")?;
+    let mut id = 0;
+    while id < raw.walk_end() {
+        if free.contains(&id) {
+            out.line(format!("{id:<8} {:<10} {:<6} {:<6}", "free", "", ""))?;
+            id += 1;
+            continue;
+        }
+        let page = raw.page(id).map_err(|reason| Exit::error(format!("page error: id={id}, err={reason}")))?;
+        let overflow = if page.overflow() > 0 { page.overflow().to_string() } else { String::new() };
+        let kind = page.kind().to_string();
+        out.line(format!("{id:<8} {kind:<10} {:<6} {overflow:<6}", page.count()))?;
+        id += 1 + page.overflow();
+    }
+    out.flush()
+}
+
+/// Returns the free pages from the stored freelist or, if there is none, all unreachable pages.
+fn free(raw: &RawDb) -> Result<BTreeSet<u64>, String> {
+    let (_, meta) = raw.newest_meta().ok_or("invalid database")?;
+    if meta.has_freelist() {
+        return Ok(raw.page(meta.freelist)?.freelist().1.collect());
+    }
+    let used = raw.reachable_pages()?;
+    Ok((2..raw.walk_end()).filter(|id| !used.contains(id)).collect())
+}
+
+pub fn page(call: &mut Call) -> Result<(), Exit> {
+    let ids = page_ids(call, 1)?;
+    let all = call.parsed.is_true("all");
+    match (all, ids.is_empty()) {
+        (false, true) => return Err(Exit::error("page id required")),
+        (true, false) => return Err(Exit::error("invalid args: either use '--all' or 'pageid...'")),
+        _ => {}
+    }
+    let raw = RawDb::open_unlocked(&source(call)?)?;
+    let format = call.parsed.text("format-value");
+    let mut out = Out::new();
+    let mut waiting = ids.into_iter();
+    let mut next = if all { Some(0) } else { waiting.next() };
+    let mut first = true;
+    while let Some(id) = next {
+        if !first {
+            out.line(SEPARATOR)?;
+        }
+        first = false;
+        let overflow = match raw.page(id) {
+            // Do not trust the overflow count of a page that cannot be fully decoded.
+            Ok(page) => match print_page(&page, format, &mut out)? {
+                true => page.overflow(),
+                false => 0,
+            },
+            Err(reason) => {
+                out.line(format!("Printing page {id} failed: {reason}. Continuing..."))?;
+                0
+            }
+        };
+        next = if all { Some(id + 1 + overflow).filter(|id| *id < raw.walk_end()) } else { waiting.next() };
+    }
+    out.flush()
+}
+
+/// Prints a page up to the first decoding error, and returns whether it was printed completely.
+fn print_page(page: &Page, format: &str, out: &mut Out) -> Result<bool, Exit> {
+    out.line(format!("Page ID:    {}", page.id()))?;
+    out.line(format!("Page Type:  {}", page.kind()))?;
+    out.line(format!("Total Size: {} bytes", page.bytes.len()))?;
+    out.line(format!("Overflow pages: {}", page.overflow()))?;
+    let body = match page.kind() {
+        Kind::Meta => match Meta::from_page(&page.bytes) {
+            Some(meta) => meta_lines(&meta).into_iter().map(Ok).collect(),
+            None => vec![Err("EOF".into())],
+        },
+        Kind::Leaf | Kind::Branch => elements(page, format),
+        Kind::Freelist => freelist_lines(page).into_iter().map(Ok).collect(),
+        Kind::Unknown(_) => Vec::new(),
+    };
+    for line in body {
+        match line {
+            Ok(line) => out.line(line)?,
+            Err(reason) => {
+                out.line(format!("Printing page {} failed: {reason}. Continuing...", page.id()))?;
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
+}
+
+fn meta_lines(meta: &Meta) -> Vec<Vec<u8>> {
+    let lines = [
+        format!("Version:    {}", meta.version),
+        format!("Page Size:  {} bytes", meta.page_size),
+        format!("Flags:      {:08x}", meta.flags),
+        format!("Root:       <pgid={}>", meta.root),
+        format!("Freelist:   <pgid={}>", meta.freelist),
+        format!("HWM:        <pgid={}>", meta.end),
+        format!("Txn ID:     {}", meta.txid),
+        format!("Checksum:   {:016x}", meta.checksum),
+        String::new(),
+    ];
+    lines.map(String::into_bytes).to_vec()
+}
+
+fn elements(page: &Page, format: &str) -> Vec<Result<Vec<u8>, String>> {
+    let head = [format!("Item Count: {}", page.count()), String::new()].map(|line| Ok(line.into_bytes()));
+    let rows = (0..page.count()).map(|index| element(page, index, format));
+    head.into_iter().chain(rows).chain([Ok(Vec::new())]).collect()
+}
+
+fn element(page: &Page, index: usize, format: &str) -> Result<Vec<u8>, String> {
+    let element = page.element(index)?;
+    let key = if gocompat::is_printable_text(element.key) { gocompat::quote(element.key) } else { super::hex(element.key) };
+    let value = match page.kind() {
+        Kind::Branch => format!("<pgid={}>", element.child).into_bytes(),
+        _ if element.is_bucket => {
+            let bucket = Bucket::from_value(element.value)?;
+            format!("<pgid={},seq={}>", bucket.root_page(), bucket.sequence).into_bytes()
+        }
+        _ => format_bytes(element.value, format)?,
+    };
+    Ok([key.as_bytes(), b": ", &value].concat())
+}
+
+fn freelist_lines(page: &Page) -> Vec<Vec<u8>> {
+    let (count, ids) = page.freelist();
+    let head = [format!("Item Count: {count}"), format!("Overflow: {}", page.overflow()), String::new()];
+    head.into_iter().chain(ids.map(|id| id.to_string())).chain([String::new()]).map(String::into_bytes).collect()
+}
+
+pub fn item(call: &mut Call) -> Result<(), Exit> {
+    let (id, index) = (number(&call.arg(1))?, number(&call.arg(2))?);
+    let (key_only, value_only) = (call.parsed.is_true("key-only"), call.parsed.is_true("value-only"));
+    if key_only && value_only {
+        return Err(Exit::error("the --key-only or --value-only flag may be set, but not both"));
+    }
+    let page = RawDb::open_unlocked(&source(call)?)?.page(id).map_err(Exit::error)?;
+    let count = page.count();
+    let Some(index) = usize::try_from(index).ok().filter(|index| *index < count) else {
+        let text = format!("leafPageElement: expected item index less than {count}, but got {index}");
+        return Err(Exit::error(text));
+    };
+    if page.kind() != Kind::Leaf {
+        let text = format!("leafPageElement: expected page type of 'leaf', but got '{}'", page.kind());
+        return Err(Exit::error(text));
+    }
+    let element = page.element(index).map_err(Exit::error)?;
+    let wanted = [(!value_only).then_some(element.key), (!key_only).then_some(element.value)];
+    let format = call.parsed.text("format");
+    let lines: Result<Vec<_>, String> = wanted.into_iter().flatten().map(|bytes| format_bytes(bytes, format)).collect();
+    print(lines.map_err(Exit::error)?)
+}
+
+pub fn dump(call: &mut Call) -> Result<(), Exit> {
+    let ids = page_ids(call, 1)?;
+    if ids.is_empty() {
+        return Err(Exit::error("page id required"));
+    }
+    let raw = RawDb::open_unlocked(&source(call)?)?;
+    let mut out = Out::new();
+    for (n, id) in ids.into_iter().enumerate() {
+        if n > 0 {
+            out.line(SEPARATOR)?;
+        }
+        let bytes = raw.page_bytes(id).map_err(Exit::error)?;
+        hex_lines(&bytes, id * raw.page_size).into_iter().try_for_each(|line| out.line(line))?;
+        out.line("")?;
+    }
+    out.flush()
+}
+
+/// Formats a hex dump with 16 bytes per line. Repeated lines collapse to `*`, except for the last line.
+fn hex_lines(bytes: &[u8], start: u64) -> Vec<String> {
+    const WIDTH: usize = 16;
+    let mut lines = Vec::new();
+    let mut starred = false;
+    let chunks: Vec<&[u8]> = bytes.chunks(WIDTH).collect();
+    for (n, chunk) in chunks.iter().enumerate() {
+        let at = start + (n * WIDTH) as u64;
+        if n > 0 && chunks[n - 1] == *chunk && n + 1 < chunks.len() {
+            if !starred {
+                lines.push(format!("{at:07x} *"));
+            }
+            starred = true;
+            continue;
+        }
+        starred = false;
+        let pairs: Vec<String> = chunk.chunks(2).map(super::hex).collect();
+        lines.push(format!("{at:07x} {}", pairs.join(" ")));
+    }
+    lines
+}

@@ -1,0 +1,440 @@
+//! The `bbolt surgery` commands, each of which writes a copy of a corrupted database with one repair applied.
+
+use super::{copy, number, print, source};
+use crate::pages::{Kind as PageKind, Meta, NO_FREELIST, Page, RawDb};
+use cli::{Call, Command, Exit, Flag, Kind};
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+const OUTPUT: Flag =
+    Flag::new("output", Kind::Text, "", "path to the output db file (required)").required();
+const PAGE: Flag = Flag::new("pageId", Kind::Uint, "0", "page Id (required)").required();
+
+/// The `bbolt surgery` command group.
+pub const COMMAND: Command = Command {
+    usage: "surgery",
+    short: "surgery related commands",
+    commands: &[
+        Command {
+            usage: "revert-meta-page <bbolt-file>",
+            short: "Revert the meta page to revert the changes performed by the latest transaction",
+            flags: &[OUTPUT],
+            exact_args: Some(1),
+            run: Some(revert_meta_page),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "copy-page <bbolt-file>",
+            short: "Copy page from the source page Id to the destination page Id",
+            flags: &[
+                OUTPUT,
+                Flag::new("from-page", Kind::Uint, "0", "source page Id (required)").required(),
+                Flag::new("to-page", Kind::Uint, "0", "destination page Id (required)").required(),
+            ],
+            exact_args: Some(1),
+            run: Some(copy_page),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "clear-page <bbolt-file>",
+            short: "Clears all elements from the given page, which can be a branch or leaf page",
+            flags: &[OUTPUT, PAGE],
+            exact_args: Some(1),
+            run: Some(clear_page),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "clear-page-elements <bbolt-file>",
+            short: "Clears elements from the given page, which can be a branch or leaf page",
+            flags: &[
+                OUTPUT,
+                PAGE,
+                Flag::new("from-index", Kind::Int, "0", "start element index (included) to clear, starting from 0 (required)").required(),
+                Flag::new("to-index", Kind::Int, "0", "end element index (excluded) to clear, starting from 0, -1 means to the end of page (required)")
+                    .required(),
+            ],
+            exact_args: Some(1),
+            run: Some(clear_page_elements),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "freelist",
+            short: "freelist related surgery commands",
+            commands: &[
+                Command {
+                    usage: "abandon <bbolt-file>",
+                    short: "Abandon the freelist from both meta pages",
+                    flags: &[OUTPUT],
+                    exact_args: Some(1),
+                    run: Some(abandon),
+                    ..Command::EMPTY
+                },
+                Command {
+                    usage: "rebuild <bbolt-file>",
+                    short: "Rebuild the freelist",
+                    flags: &[OUTPUT],
+                    exact_args: Some(1),
+                    run: Some(rebuild),
+                    ..Command::EMPTY
+                },
+            ],
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "meta",
+            short: "meta page related surgery commands",
+            commands: &[
+                Command {
+                    usage: "validate <bbolt-file>",
+                    short: "Validate both meta pages",
+                    exact_args: Some(1),
+                    run: Some(validate),
+                    ..Command::EMPTY
+                },
+                Command {
+                    usage: "update <bbolt-file>",
+                    short: "Update fields in meta pages",
+                    flags: &[
+                        OUTPUT,
+                        Flag::new("fields", Kind::List, "", "comma separated list of fields (supported fields: pageSize, root, freelist and pgid) to be updated, and each item is a colon-separated key-value pair"),
+                        Flag::new("meta-page", Kind::Uint, "0", "the meta page ID to operate on, valid values are 0 and 1"),
+                    ],
+                    exact_args: Some(1),
+                    run: Some(update),
+                    ..Command::EMPTY
+                },
+            ],
+            ..Command::EMPTY
+        },
+    ],
+    ..Command::EMPTY
+};
+
+/// The output file of a surgery command, and the path of the source that it was copied from.
+struct OutputDb {
+    source: PathBuf,
+    file: File,
+}
+
+impl OutputDb {
+    /// Copies the source database to `--output`. `name` is the prefix for error messages.
+    fn new(call: &Call, name: &str) -> Result<OutputDb, Exit> {
+        let output = call.parsed.text("output");
+        if output.is_empty() {
+            let text = "output database path wasn't given, specify output database file path with --output option";
+            return Err(Exit::error(text));
+        }
+        let source = source(call)?;
+        let file =
+            copy(&source, Path::new(output)).map_err(|reason| Exit::error(format!("[{name}] copy file failed: {reason}")))?;
+        Ok(OutputDb { source, file })
+    }
+
+    fn pages(&self) -> Result<RawDb, String> {
+        RawDb::open_unlocked(&self.source).map_err(|exit| exit.error.unwrap_or_default())
+    }
+
+    fn write(&self, at: u64, bytes: &[u8]) -> Result<(), String> {
+        self.file.write_all_at(bytes, at).map_err(|e| format!("write the copy: {}", gocompat::format_os_error(&e)))
+    }
+
+    fn write_page(&self, raw: &RawDb, page: &Page) -> Result<(), String> {
+        self.write(page.id() * raw.page_size, &page.bytes)
+    }
+
+    fn sync(&self) -> Result<(), String> {
+        self.file.sync_all().map_err(|e| format!("sync the copy: {}", gocompat::format_os_error(&e)))
+    }
+
+    /// Overwrites page `to` with the contents of page `from`.
+    fn copy_page(&self, raw: &RawDb, from: u64, to: u64) -> Result<(), String> {
+        let mut page = raw.page(from)?;
+        page.set_id(to);
+        self.write_page(raw, &page)?;
+        self.sync()
+    }
+}
+
+fn failed(name: &str) -> impl Fn(String) -> Exit {
+    move |reason| Exit::error(format!("{name} command failed: {reason}"))
+}
+
+fn revert_meta_page(call: &mut Call) -> Result<(), Exit> {
+    let output = OutputDb::new(call, "revert-meta-page")?;
+    let revert = || {
+        let raw = output.pages()?;
+        let newer = u64::from(raw.meta(0)?.txid < raw.meta(1)?.txid);
+        output.copy_page(&raw, 1 - newer, newer)
+    };
+    revert().map_err(failed("revert-meta-page"))?;
+    print(["The meta page is reverted."])
+}
+
+fn copy_page(call: &mut Call) -> Result<(), Exit> {
+    let (from, to) = (call.parsed.uint("from-page"), call.parsed.uint("to-page"));
+    if from == to {
+        return Err(Exit::error(format!("'--from-page' and '--to-page' have the same value: {from}")));
+    }
+    let output = OutputDb::new(call, "copy-page")?;
+    let has_list = || {
+        let raw = output.pages()?;
+        output.copy_page(&raw, from, to)?;
+        Ok(newer_meta(&raw)?.has_freelist())
+    };
+    let mut lines = Vec::new();
+    if has_list().map_err(failed("copy-page"))? {
+        lines.push("WARNING: the free list might have changed.".to_owned());
+        lines.push(ABANDON_FREELIST_HINT.to_owned());
+    }
+    lines.push(format!("The page {from} was successfully copied to page {to}"));
+    print(lines)
+}
+
+const ABANDON_FREELIST_HINT: &str = "Please consider executing `./bbolt surgery freelist abandon ...`";
+
+/// Returns the meta page with the higher transaction ID, without validating it.
+fn newer_meta(raw: &RawDb) -> Result<Meta, String> {
+    let (first, second) = (raw.meta(0)?, raw.meta(1)?);
+    Ok(if first.txid > second.txid { first } else { second })
+}
+
+fn clear_page(call: &mut Call) -> Result<(), Exit> {
+    let id = cleared_page(call)?;
+    clear(call, "clear-page", "clear-page", id, 0, -1)?;
+    print([format!("The page ({id}) was cleared")])
+}
+
+fn clear_page_elements(call: &mut Call) -> Result<(), Exit> {
+    let id = cleared_page(call)?;
+    let (from, to) = (call.parsed.int("from-index"), call.parsed.int("to-index"));
+    clear(call, "clear-page-element", "clear-page-elements", id, from, to)?;
+    print([format!("All elements in [{from}, {to}) in page {id} were cleared")])
+}
+
+fn cleared_page(call: &Call) -> Result<u64, Exit> {
+    match call.parsed.uint("pageId") {
+        id @ (0 | 1) => Err(Exit::error(format!("the pageId must be at least 2, but got {id}"))),
+        id => Ok(id),
+    }
+}
+
+fn clear(call: &Call, copy_label: &str, name: &str, id: u64, from: i64, to: i64) -> Result<(), Exit> {
+    let output = OutputDb::new(call, copy_label)?;
+    let clear = || {
+        let raw = output.pages()?;
+        let mut page = raw.page(id).map_err(|reason| format!("ReadPage failed: {reason}"))?;
+        let (old_overflow, is_branch) = (page.overflow(), page.kind() == PageKind::Branch);
+        let Some(kept) = remaining_elements(&page, from, to)? else { return Ok(false) };
+        shrink(&mut page, &kept, raw.page_size)?;
+        output.write_page(&raw, &page).map_err(|reason| format!("WritePage failed: {reason}"))?;
+        output.sync()?;
+        Ok(old_overflow != page.overflow() || is_branch)
+    };
+    if clear().map_err(failed(name))? {
+        print([
+            "WARNING: The clearing has abandoned some pages that are not yet referenced from free list.",
+            ABANDON_FREELIST_HINT,
+        ])?;
+    }
+    Ok(())
+}
+
+/// Returns the indexes of the elements outside `[from, to)`, or `None` if the page is empty.
+fn remaining_elements(page: &Page, from: i64, to: i64) -> Result<Option<Vec<usize>>, String> {
+    if !matches!(page.kind(), PageKind::Leaf | PageKind::Branch) {
+        return Err(format!("can't clear elements in \"{}\" page", page.kind()));
+    }
+    let count = page.count() as i64;
+    if count == 0 {
+        return Ok(None);
+    }
+    if !(0..count).contains(&from) {
+        return Err(format!("the start index ({from}) is out of range [0, {count})"));
+    }
+    if to != -1 && !(0..=count).contains(&to) {
+        return Err(format!("the end index ({to}) is out of range [0, {count}]"));
+    }
+    if to != -1 && from > to {
+        return Err(format!("the start index ({from}) is bigger than the end index ({to})"));
+    }
+    if from == to {
+        return Err(format!("invalid: the start index ({from}) is equal to the end index ({to})"));
+    }
+    let end = if to == -1 { count } else { to };
+    Ok(Some((0..count).filter(|n| !(from..end).contains(n)).map(|n| n as usize).collect()))
+}
+
+const HEADER: usize = 16;
+const ELEMENT: usize = 16;
+
+/// Repacks the page with only the `kept` elements and drops the overflow pages that are no longer needed.
+fn shrink(page: &mut Page, kept: &[usize], page_size: u64) -> Result<(), String> {
+    let old = page.clone();
+    let mut data = HEADER + ELEMENT * kept.len();
+    for (to, from) in kept.iter().enumerate() {
+        let element = old.element(*from)?;
+        let (at, key_len, len) = (HEADER + ELEMENT * to, element.key.len(), element.key.len() + element.value.len());
+        let head = &old.bytes[HEADER + ELEMENT * from..][..ELEMENT];
+        page.bytes[at..at + ELEMENT].copy_from_slice(head);
+        let pos = if old.kind() == PageKind::Leaf { at + 4 } else { at };
+        // The cast is safe, because a page and its overflow are smaller than 4 GiB.
+        page.bytes[pos..pos + 4].copy_from_slice(&((data - at) as u32).to_le_bytes());
+        let overlaps = "page elements overlap";
+        page.bytes.get_mut(data..data + key_len).ok_or(overlaps)?.copy_from_slice(element.key);
+        page.bytes.get_mut(data + key_len..data + len).ok_or(overlaps)?.copy_from_slice(element.value);
+        data += len;
+    }
+    page.set_count(u16::try_from(kept.len()).map_err(|e| e.to_string())?);
+    let pages = (data as u64).div_ceil(page_size);
+    page.set_overflow(u32::try_from(pages - 1).map_err(|e| e.to_string())?);
+    page.bytes.truncate(usize::try_from(pages * page_size).map_err(|e| e.to_string())?);
+    Ok(())
+}
+
+fn abandon(call: &mut Call) -> Result<(), Exit> {
+    let output = OutputDb::new(call, "freelist abandon")?;
+    let abandon = || {
+        let raw = output.pages()?;
+        for meta_id in 0..2 {
+            let failed = |operation: &str, reason: String| {
+                format!("clearFreelist on meta page {meta_id} failed: {operation} {meta_id} failed: {reason}")
+            };
+            let mut page = raw.page(meta_id).map_err(|reason| failed("ReadPage", reason))?;
+            let mut meta = Meta::from_page(&page.bytes).ok_or("EOF")?;
+            meta.freelist = NO_FREELIST;
+            meta.checksum = meta.compute_checksum();
+            meta.write_to(&mut page.bytes);
+            output.write_page(&raw, &page).map_err(|reason| failed("WritePage", reason))?;
+        }
+        output.sync()
+    };
+    abandon().map_err(failed("abandon-freelist"))?;
+    print([
+        "The freelist was abandoned in both meta pages.",
+        "It may cause some delay on next startup because bbolt needs to scan the whole db to reconstruct the free list.",
+    ])
+}
+
+fn rebuild(call: &mut Call) -> Result<(), Exit> {
+    let path = source(call)?;
+    let failed = |reason: String| Exit::error(format!("[freelist rebuild] {reason}"));
+    let raw = RawDb::open_locked(&path, crate::file::lock_timeout(call))?;
+    if newer_meta(&raw).map_err(failed)?.has_freelist() {
+        return Err(Exit::error(
+            "the file already has freelist, please consider to abandon the freelist to forcibly rebuild it",
+        ));
+    }
+    let (meta_id, meta) = raw.newest_meta().ok_or_else(|| failed("neither meta page is valid".into()))?;
+    let used = raw.reachable_pages().map_err(failed)?;
+    if raw.walk_end() < meta.end {
+        let text =
+            format!("the high-water mark, page {}, is beyond the end of the file: see `surgery meta`", meta.end);
+        return Err(Exit::error(text));
+    }
+    let free: Vec<u64> = (2..meta.end).filter(|id| !used.contains(id)).collect();
+    let output = OutputDb::new(call, "freelist rebuild")?;
+    write_freelist(&output, &meta, meta_id, &free).map_err(failed)?;
+    print(["The freelist was successfully rebuilt."])
+}
+
+/// Appends the freelist after the last page, then replaces the older meta page with one that points to it.
+fn write_freelist(output: &OutputDb, meta: &Meta, meta_id: u64, free: &[u64]) -> Result<(), String> {
+    const COUNT_OVERFLOW: usize = 0xffff;
+    let size = u64::from(meta.page_size);
+    let count = u64::from(free.len() >= COUNT_OVERFLOW).checked_mul(free.len() as u64).filter(|count| *count > 0);
+    let numbers: Vec<u8> = count.iter().chain(free).flat_map(|id| id.to_le_bytes()).collect();
+    let pages = ((HEADER + numbers.len()) as u64).div_ceil(size);
+    let mut list = vec![0; HEADER];
+    list[..8].copy_from_slice(&meta.end.to_le_bytes());
+    list[8] = 0x10;
+    list[10..12].copy_from_slice(&(free.len().min(COUNT_OVERFLOW) as u16).to_le_bytes());
+    list[12..16].copy_from_slice(&u32::try_from(pages - 1).map_err(|e| e.to_string())?.to_le_bytes());
+    list.extend(numbers);
+    list.resize(usize::try_from(pages * size).map_err(|e| e.to_string())?, 0);
+    output.write(meta.end * size, &list)?;
+    output.sync()?;
+    let other = 1 - meta_id;
+    let next = Meta { freelist: meta.end, end: meta.end + pages, txid: meta.txid + 1, ..*meta }.repaired();
+    let mut page = vec![0; HEADER + 64];
+    page[..8].copy_from_slice(&other.to_le_bytes());
+    page[8] = 4;
+    next.write_to(&mut page);
+    output.write(other * size, &page)?;
+    output.sync()
+}
+
+fn validate(call: &mut Call) -> Result<(), Exit> {
+    let raw = RawDb::open_unvalidated(&source(call)?)?;
+    let mut lines = Vec::new();
+    for meta_id in 0..2 {
+        let meta = raw.meta(meta_id).map_err(|reason| Exit::error(format!("read meta page {meta_id} failed: {reason}")))?;
+        lines.push(match meta.validation_error() {
+            Some(reason) => format!("WARNING: The meta page {meta_id} isn't valid: {reason}!"),
+            None => format!("The meta page {meta_id} is valid!"),
+        });
+    }
+    print(lines)
+}
+
+/// Parses the `name:value` pairs of `--fields`.
+fn fields(call: &Call) -> Result<Vec<(String, u64)>, Exit> {
+    let field = |field: &String| {
+        let parts: Vec<&str> = field.split(':').collect();
+        let [name, value] = parts.as_slice() else {
+            return Err(Exit::error(format!("invalid key-value pair: {field}")));
+        };
+        if !["pageSize", "root", "freelist", "pgid"].contains(name) {
+            return Err(Exit::error(format!("field {} isn't allowed to be updated", gocompat::quote(name))));
+        }
+        let bad = || Exit::error(format!("invalid value {} for field {}", gocompat::quote(value), gocompat::quote(name)));
+        let number = number(value).map_err(|_| bad())?;
+        if *name == "pageSize" && u32::try_from(number).is_err() {
+            return Err(bad());
+        }
+        Ok(((*name).to_owned(), number))
+    };
+    call.parsed.list("fields").iter().map(field).collect()
+}
+
+fn update(call: &mut Call) -> Result<(), Exit> {
+    let meta_id = call.parsed.uint("meta-page");
+    if meta_id > 1 {
+        return Err(Exit::error(format!("invalid meta page id: {meta_id}")));
+    }
+    let fields = fields(call)?;
+    let output = OutputDb::new(call, "meta update")?;
+    let raw = RawDb::open_unvalidated(&output.source)?;
+    let first = raw.meta(0).map_err(|reason| Exit::error(format!("read the first meta page failed: {reason}")))?;
+    let old = raw.meta(meta_id).map_err(|reason| Exit::error(format!("read meta page {meta_id} failed: {reason}")))?;
+    let mut meta = old;
+    for (name, value) in &fields {
+        match name.as_str() {
+            "pageSize" => meta.page_size = *value as u32,
+            "root" => (meta.root, meta.sequence) = (*value, 0),
+            "freelist" => meta.freelist = *value,
+            _ => meta.end = *value,
+        }
+    }
+    meta = meta.repaired();
+    let changed = !fields.is_empty() || meta != old;
+    let mut lines = Vec::new();
+    if changed {
+        let at = meta_id * u64::from(first.page_size);
+        let mut page = vec![0; HEADER + 64];
+        meta.write_to(&mut page);
+        let written = output.write(at + HEADER as u64, &page[HEADER..]).and_then(|()| output.sync());
+        written.map_err(|reason| Exit::error(format!("[meta update] write meta page {meta_id} failed: {reason}")))?;
+    }
+    if meta_id == 1 && first.page_size != meta.page_size {
+        lines.push(format!(
+            "WARNING: The page size ({}) in the first meta page doesn't match the second meta page ({})",
+            first.page_size, meta.page_size
+        ));
+    }
+    lines.push(match changed {
+        true => format!("The meta page {meta_id} has been updated!"),
+        false => "Nothing changed!".into(),
+    });
+    print(lines)
+}

@@ -1,0 +1,66 @@
+//! The SHA-256 checksum that `etcdctl snapshot save` appends to a database snapshot.
+
+use sha2::{Digest as _, Sha256};
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _};
+
+/// Length of the checksum, in bytes.
+pub const BYTES: u64 = 32;
+/// The size of a database is a multiple of this many bytes, so the size of a file shows whether a checksum follows.
+const SECTOR_BYTES: u64 = 512;
+const BUFFER_BYTES: usize = 1 << 20;
+
+/// Result of [`verify`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum Checksum {
+    Valid,
+    /// The file ends with a whole sector, as a copy of `member/snap/db` does.
+    Absent,
+    /// The file ends with neither a whole sector nor a checksum: it was truncated or appended to.
+    BadLength,
+    /// The checksum does not match the contents. Holds Go etcdutl's error text.
+    Mismatch(String),
+}
+
+/// Returns whether a file of `size` bytes ends with a checksum.
+pub fn is_present(size: u64) -> bool {
+    size % SECTOR_BYTES == BYTES
+}
+
+/// Verifies the checksum of a snapshot file, if it has one. Reads the whole file in that case.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn verify(mut file: &File) -> io::Result<Checksum> {
+    let size = file.metadata()?.len();
+    if !is_present(size) {
+        return Ok(if size % SECTOR_BYTES == 0 { Checksum::Absent } else { Checksum::BadLength });
+    }
+    file.rewind()?;
+    let (mut hasher, mut buffer, mut contents) = (Sha256::new(), vec![0; BUFFER_BYTES], file.take(size - BYTES));
+    while let n @ 1.. = contents.read(&mut buffer)? {
+        hasher.update(&buffer[..n]);
+    }
+    let mut stored = [0; BYTES as usize];
+    file.read_exact(&mut stored)?;
+    let computed = hasher.finalize();
+    if computed.as_slice() == stored {
+        return Ok(Checksum::Valid);
+    }
+    Ok(Checksum::Mismatch(format!("expected sha256 {}, got {}", go_slice(&stored), go_slice(&computed))))
+}
+
+/// Formats bytes as Go's `%v` does: `[1 2 3]`.
+fn go_slice(bytes: &[u8]) -> String {
+    let texts: Vec<String> = bytes.iter().map(u8::to_string).collect();
+    format!("[{}]", texts.join(" "))
+}
+
+/// Like [`verify`], for a path.
+///
+/// # Errors
+/// The file cannot be opened or read.
+pub fn verify_path(path: &std::path::Path) -> Result<Checksum, cli::Exit> {
+    let verified = File::open(path).and_then(|file| verify(&file));
+    verified.map_err(|e| cli::Exit::error(format!("read {}: {}", path.display(), gocompat::format_os_error(&e))))
+}

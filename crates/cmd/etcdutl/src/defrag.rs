@@ -1,0 +1,86 @@
+//! The `defrag` command, which rewrites a stopped member's database without its free pages.
+
+use crate::file;
+use crate::log;
+use cli::{Call, Exit, Flag, Kind};
+use disk::RealDisk;
+use gocompat::log_string;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// Flags of `defrag`.
+pub static FLAGS: &[Flag] =
+    &[Flag::new("data-dir", Kind::Text, "", "Required. Defragments a data directory not in use by etcd.").required()];
+
+/// Runs `defrag --data-dir DIR`.
+pub fn run(call: &mut Call) -> Result<(), Exit> {
+    let dir = call.parsed.text("data-dir").to_owned();
+    let db = Path::new(&dir).join("member/snap/db");
+    defragment(&db, file::lock_timeout(call)).map_err(|exit| {
+        let reason = exit.error.unwrap_or_default();
+        Exit::error(format!("Failed to defragment etcd data[{dir}] ({reason})"))
+    })?;
+    crate::verify::directory(Path::new(&dir), None)
+}
+
+fn sizes(db: &bolt::Db) -> [(&'static str, String); 4] {
+    let (size, used) = (db.size(), db.in_use_bytes());
+    [
+        ("current-db-size-bytes", size.to_string()),
+        ("current-db-size", log_string(&gocompat::format_bytes(size))),
+        ("current-db-size-in-use-bytes", used.to_string()),
+        ("current-db-size-in-use", log_string(&gocompat::format_bytes(used))),
+    ]
+}
+
+fn defragment(path: &Path, lock_timeout: Duration) -> Result<(), Exit> {
+    file::must_exist(path)?;
+    let start = Instant::now();
+    let db = file::open(path, false, lock_timeout)?;
+    let path_field = ("path", log_string(&path.display().to_string()));
+    let (size, used) = (db.size(), db.in_use_bytes());
+    let fields: Vec<_> = [path_field.clone()].into_iter().chain(sizes(&db)).collect();
+    log::info("backend/backend.go:537", "defragmenting", &fields);
+    let temporary = temporary(path);
+    // PIDs repeat in containers, so a killed run may have left a file with this name. Removing it is safe, because this process holds the database lock.
+    if let Err(e) = std::fs::remove_file(&temporary)
+        && e.kind() != std::io::ErrorKind::NotFound
+    {
+        return Err(Exit::error(format!("remove {}: {}", temporary.display(), gocompat::format_os_error(&e))));
+    }
+    let outcome = db
+        .compact_to(RealDisk::shared(), &temporary)
+        .map_err(|e| Exit::error(format!("copy {} to {}: {e}", path.display(), temporary.display())))
+        .and_then(|()| {
+            std::fs::rename(&temporary, path)
+                .and_then(|()| std::fs::File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all())
+                .map_err(|e| Exit::error(format!("rename {}: {}", temporary.display(), gocompat::format_os_error(&e))))
+        });
+    if outcome.is_err() {
+        // The original file is intact. If the removal fails, the server deletes the temporary file on its next start.
+        let _ = std::fs::remove_file(&temporary);
+    }
+    outcome?;
+    drop(db);
+    let db = file::open(path, false, lock_timeout)?;
+    let took = ("took", log_string(&gocompat::format_duration(start.elapsed())));
+    let diff = |now: u64, before: u64| (i128::from(now) - i128::from(before)).to_string();
+    let [bytes, text, used_bytes, used_text] = sizes(&db);
+    let fields = [
+        path_field,
+        ("current-db-size-bytes-diff", diff(db.size(), size)),
+        bytes,
+        text,
+        ("current-db-size-in-use-bytes-diff", diff(db.in_use_bytes(), used)),
+        used_bytes,
+        used_text,
+        took,
+    ];
+    log::info("backend/backend.go:612", "finished defragmenting directory", &fields);
+    Ok(())
+}
+
+/// Returns a temporary file name that the server cleans up on startup.
+fn temporary(path: &Path) -> PathBuf {
+    path.with_file_name(format!("db.tmp.{}", std::process::id()))
+}

@@ -1,0 +1,108 @@
+//! Opens database files for the offline tools, read-only where possible and with a timeout on the file lock.
+
+use cli::{Call, Exit};
+
+use bolt::{Db, Error, Options};
+use disk::RealDisk;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use wal::WalError;
+
+/// Interval between attempts to lock a file.
+const LOCK_POLL: Duration = Duration::from_millis(50);
+/// Size of the page cache, in bytes.
+const CACHE_BYTES: usize = 64 << 20;
+
+/// Lock timeout for the deprecated `etcdctl snapshot` subcommands, which have no `--timeout` flag.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns how long to wait for the file lock. As in bbolt, `--timeout=0` waits forever and a negative value not at all.
+pub fn lock_timeout(call: &Call) -> Duration {
+    if call.parsed.value("timeout").is_none() {
+        return LOCK_TIMEOUT;
+    }
+    match call.parsed.nanoseconds("timeout") {
+        0 => Duration::MAX,
+        wait => gocompat::clamp(wait),
+    }
+}
+
+/// Checks that a database file exists, because opening a missing one would create it.
+///
+/// # Errors
+/// Exits with code 1 and the `stat` error.
+pub fn must_exist(path: &Path) -> Result<(), Exit> {
+    std::fs::metadata(path).map(drop).map_err(|e| Exit::error(format!("stat {}: {}", path.display(), gocompat::format_os_error(&e))))
+}
+
+/// Polls `done` until it returns `true` or `timeout` expires, and returns whether it succeeded.
+///
+/// # Errors
+/// Returns the first error from `done`.
+pub fn wait_for(timeout: Duration, mut done: impl FnMut() -> Result<bool, Exit>) -> Result<bool, Exit> {
+    let start = Instant::now();
+    while !done()? {
+        if start.elapsed() >= timeout {
+            return Ok(false);
+        }
+        std::thread::sleep(LOCK_POLL);
+    }
+    Ok(true)
+}
+
+/// Opens a database file, waiting for its lock.
+///
+/// # Errors
+/// Fails if the file is still locked after `timeout` or is not a valid database.
+pub fn open(path: &Path, read_only: bool, timeout: Duration) -> Result<Db, Exit> {
+    let mut opened = None;
+    wait_for(timeout, || {
+        let options = Options { read_only, cache_bytes: CACHE_BYTES, ..Options::default() };
+        match Db::open(RealDisk::shared(), path, options) {
+            Ok(db) => opened = Some(db),
+            Err(Error::Locked { .. }) => return Ok(false),
+            Err(e) => return Err(db_error_at(path)(e)),
+        }
+        Ok(true)
+    })?;
+    opened.ok_or_else(|| locked_error(path))
+}
+
+/// Returns the error for a database that another process has locked.
+pub fn locked_error(path: &Path) -> Exit {
+    Exit::error(format!(
+        "timeout: {} is locked, probably by a running server; stop the server, or use etcdctl instead",
+        path.display()
+    ))
+}
+
+/// Formats a WAL error for the user. A missing file indicates a wrong path, not a disk failure, so `hint` is appended in that case.
+pub fn wal_error_text(e: WalError, hint: &str) -> String {
+    match e {
+        WalError::Io { path, source, .. } if source.kind() == ErrorKind::NotFound => {
+            format!("{}: {}; {hint}", path.display(), gocompat::format_os_error(&source))
+        }
+        other => other.to_string(),
+    }
+}
+
+/// Converts a backend error to a user-facing error.
+pub fn db_error(e: Error) -> Exit {
+    match e {
+        Error::NotADatabase { path, reason: what } => Exit::error(format!(
+            "invalid database ({}: {what}); use another snapshot, or restore the file from a copy",
+            path.display()
+        )),
+        Error::Locked { path } => locked_error(&path),
+        other => Exit::error(other),
+    }
+}
+
+/// Returns a function for `map_err` that works like `db_error`, and adds the database path to errors that lack it.
+pub fn db_error_at(path: &Path) -> impl Fn(Error) -> Exit + Copy + '_ {
+    move |e| match e {
+        Error::NotADatabase { .. } | Error::Locked { .. } => db_error(e),
+        other => Exit::error(format!("{}: {other}", path.display())),
+    }
+}

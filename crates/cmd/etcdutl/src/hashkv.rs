@@ -1,0 +1,108 @@
+//! The `hashkv` command, which computes the result of the HashKV RPC from a database file without modifying it.
+
+use crate::checksum::{self, Checksum};
+use crate::file;
+use crate::status::{Record, records};
+use bolt::View;
+use bytes::Bytes;
+use cli::{Call, Exit, Flag, Kind};
+use std::collections::HashMap;
+use std::path::Path;
+
+/// Flags of `hashkv`.
+pub static FLAGS: &[Flag] =
+    &[Flag::new("rev", Kind::Int, "0", "maximum revision to hash (default: latest revision)")];
+
+/// A key-value hash and the range of revisions that it covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KvHash {
+    pub hash: u32,
+    pub revision: i64,
+    /// Revision of the last compaction, or -1 if there has been none.
+    pub compact_revision: i64,
+}
+
+/// Runs `hashkv FILE`.
+pub fn run(call: &mut Call) -> Result<(), Exit> {
+    let path = call.arg(0);
+    let format = crate::Format::from_flags(&call.parsed)?;
+    file::must_exist(Path::new(&path))?;
+    let db = file::open(Path::new(&path), true, file::lock_timeout(call))?;
+    let hash = hash_by_rev(&db.view(), call.parsed.int("rev"))?;
+    // This is not an error, because comparing hashes helps to find out what a corrupted backup still holds.
+    if let Checksum::Mismatch(_) = checksum::verify_path(Path::new(&path))? {
+        cli::advice::hint(format!(
+            "{path} does not match its sha256 checksum; this is the hash of a damaged snapshot"
+        ));
+    }
+    let row = |title, n: String| (title, n.clone(), n);
+    crate::print(
+        format,
+        &[
+            row("hash", hash.hash.to_string()),
+            row("hash revision", hash.revision.to_string()),
+            row("compact revision", hash.compact_revision.to_string()),
+        ],
+        &["Hash", "Hash revision", "Compact revision"],
+        &["hash", "hashRevision", "compactRevision"],
+    )
+}
+
+/// Hashes the records up to `revision`, or all records if it is 0, like `hashByRev` in Go etcd's `mvcc`.
+///
+/// # Errors
+/// Fails if the revision is compacted or in the future, or the file cannot be read.
+pub fn hash_by_rev(view: &View, revision: i64) -> Result<KvHash, Exit> {
+    let compacted = compact_revision(view)?;
+    let mut newest = 1.max(compacted);
+    // The latest revision of each key that is live at `revision`.
+    let mut kept: HashMap<Bytes, (i64, i64)> = HashMap::new();
+    for record in records(view)? {
+        let record = record?;
+        newest = newest.max(record.main);
+        if revision != 0 && record.main > revision {
+            continue;
+        }
+        let key = Bytes::copy_from_slice(&record.key);
+        match record.tombstone {
+            true => drop(kept.remove(&key)),
+            false => drop(kept.insert(key, (record.main, record.sub))),
+        }
+    }
+    if revision > 0 && revision < compacted {
+        return Err(Exit::error("mvcc: required revision has been compacted"));
+    }
+    if revision > newest {
+        return Err(Exit::error("mvcc: required revision is a future revision"));
+    }
+    let at = if revision == 0 { newest } else { revision };
+    let mut crc = crc32c::crc32c(crate::status::KEY_BUCKET);
+    for record in records(view)? {
+        let record = record?;
+        if is_hashed(&record, at, compacted, &kept) {
+            crc = crc32c::crc32c_append(crc, &record.stored.0);
+            crc = crc32c::crc32c_append(crc, &record.stored.1);
+        }
+    }
+    Ok(KvHash { hash: crc, revision: at, compact_revision: compacted })
+}
+
+/// Returns whether a record is included in the hash. Records that a running compaction will remove are excluded, so that members agree regardless of their compaction progress.
+fn is_hashed(record: &Record, at: i64, compacted: i64, kept: &HashMap<Bytes, (i64, i64)>) -> bool {
+    if record.main > at || record.tombstone && record.main == compacted {
+        return false;
+    }
+    kept.is_empty() || record.main > compacted || kept.get(&record.key) == Some(&(record.main, record.sub))
+}
+
+/// Returns the revision of the latest scheduled or finished compaction, or -1 if there is none.
+fn compact_revision(view: &View) -> Result<i64, Exit> {
+    let mut newest = -1;
+    for name in [&b"scheduledCompactRev"[..], b"finishedCompactRev"] {
+        let stored = view.get(b"meta", name).map_err(file::db_error_at(view.path()))?.unwrap_or_default();
+        if let Some(main) = stored.get(..8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes) {
+            newest = newest.max(main);
+        }
+    }
+    Ok(newest)
+}

@@ -1,0 +1,7 @@
+//! The `etcdutl` program.
+
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    ExitCode::from(cli::run(&etcdutl::PROGRAM, std::env::args_os().skip(1).collect()))
+}

@@ -1,0 +1,187 @@
+//! Reads a stopped member's identity, raft log and applied index from its data directory.
+
+use crate::{file, status};
+use api::pb::etcdserverpb::Metadata;
+use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState};
+use bolt::{Db, View};
+use cli::Exit;
+use disk::RealDisk;
+use prost::Message as _;
+use member::Layout;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use store::Member;
+use wal::{TornRecord, Wal};
+
+/// Hint for a WAL that is not in the default location.
+const MISSING_WAL_HINT: &str = "if this member uses --wal-dir, pass that directory too (see --help)";
+
+/// The on-disk state of a stopped member. Holds the database lock until dropped.
+pub struct MemberState {
+    pub dir: PathBuf,
+    pub member_id: u64,
+    pub cluster_id: u64,
+    pub hard_state: HardState,
+    /// Term and index of the newest raft snapshot recorded in the WAL.
+    pub snapshot: (u64, u64),
+    /// The WAL's entries after that raft snapshot.
+    pub entries: Vec<Entry>,
+    /// The position at which the WAL becomes unreadable, if committed entries follow it. The cause is corruption, or a torn write of entries that other members have.
+    pub damage: Option<TornRecord>,
+    /// The consistent index: the last entry applied to the database.
+    pub applied: u64,
+    pub revision: i64,
+    /// The membership after all entries in the WAL, including uncommitted ones.
+    pub members: BTreeMap<u64, Member>,
+    pub db: Db,
+}
+
+impl MemberState {
+    /// Reads the files of a data directory.
+    ///
+    /// # Errors
+    /// Fails, with a hint, if the files are in use, corrupted or inconsistent with each other.
+    pub fn load(dir: &Path, wal_dir: Option<&Path>, lock_timeout: Duration) -> Result<MemberState, Exit> {
+        let layout = Layout::new(dir, wal_dir);
+        file::must_exist(&layout.db)?;
+        let db = file::open(&layout.db, true, lock_timeout)?;
+        let disk = RealDisk::shared();
+        let failed = |e| Exit::error(file::wal_error_text(e, MISSING_WAL_HINT));
+        let snapshots = wal::valid_snapshots(&disk, &layout.wal).map_err(failed)?;
+        let snapshot = snapshots.into_iter().max_by_key(|snapshot| snapshot.index).unwrap_or_default();
+        let (log, torn) = Wal::inspect(&disk, &layout.wal, &snapshot).map_err(failed)?;
+        let metadata = Metadata::decode(log.metadata)
+            .map_err(|e| Exit::error(format!("{}: failed to decode the WAL metadata: {e}", layout.wal.display())))?;
+        let view = db.view();
+        let applied = read_meta_u64(&view, b"consistent_index")?;
+        let last = log.entries.last().map_or(snapshot.index, |entry| entry.index);
+        let revision = status::records(&view)?.try_fold(0, |_, record| record.map(|record| record.main))?;
+        let mut members = members(&view)?;
+        log.entries.iter().filter(|entry| entry.index > applied).try_for_each(|entry| apply_conf_change(&mut members, entry))?;
+        let state = MemberState {
+            dir: dir.to_path_buf(),
+            member_id: metadata.node_id(),
+            cluster_id: metadata.cluster_id(),
+            hard_state: log.hard_state,
+            snapshot: (snapshot.term, snapshot.index),
+            entries: log.entries,
+            // Every applied entry was also committed.
+            damage: torn
+                .map(|torn| TornRecord { commit: torn.commit.max(applied), ..torn })
+                .filter(|torn| torn.commit > last),
+            applied,
+            revision,
+            members,
+            db,
+        };
+        state.check_consistent(&layout)?;
+        Ok(state)
+    }
+
+    /// Checks that raft snapshot index ≤ consistent index ≤ last WAL index, as the server does at startup.
+    fn check_consistent(&self, layout: &Layout) -> Result<(), Exit> {
+        let (first, last) = (self.snapshot.1, self.last().1);
+        if (first..=last).contains(&self.applied) {
+            return Ok(());
+        }
+        if let Some(TornRecord { path, offset, .. }) = &self.damage
+            && self.applied > last
+        {
+            return Err(Exit::error(format!(
+                "{} is damaged at offset {offset}: the WAL ends there at index {last}, but {} has applied up to index {}. Use another member's directory, or restore a snapshot",
+                path.display(),
+                layout.db.display(),
+                self.applied
+            )));
+        }
+        Err(Exit::error(format!(
+            "{} has applied up to index {}, but the WAL covers indexes {first} to {last}: the files do not belong together, or the member stopped while installing a snapshot from the leader. Start this member once, or use another member's directory",
+            layout.db.display(),
+            self.applied
+        )))
+    }
+
+    /// Returns the term and index of the last entry. Of two members, the one with the higher value has the more up-to-date log.
+    pub fn last(&self) -> (u64, u64) {
+        self.entries.last().map_or(self.snapshot, |entry| (entry.term, entry.index))
+    }
+
+    /// Returns the term and index of the last applied non-empty entry. Empty entries are skipped, because each new leader appends one that members stopped earlier do not have.
+    pub fn last_change(&self) -> (u64, u64) {
+        let mut changes =
+            self.entries.iter().rev().filter(|entry| entry.index <= self.applied && !entry.data.is_empty());
+        changes.next().map_or(self.snapshot, |entry| (entry.term, entry.index))
+    }
+
+    /// Returns the term of the entry at `index`, if the WAL still has it.
+    pub fn term_at(&self, index: u64) -> Option<u64> {
+        let at = index.checked_sub(self.entries.first()?.index)?;
+        self.entries.get(usize::try_from(at).ok()?).map(|entry| entry.term)
+    }
+
+    /// Returns the member's v2 keys, users and roles.
+    ///
+    /// # Errors
+    /// The newest `.snap` file cannot be read.
+    pub fn v2_data(&self) -> Result<store::V2Data, String> {
+        member::v2::find(&RealDisk::shared(), &Layout::new(&self.dir, None), self.snapshot, &self.entries)
+    }
+
+    /// Returns the IDs of the voting members.
+    pub fn voters(&self) -> Vec<u64> {
+        self.members.values().filter(|member| !member.is_learner).map(|member| member.id).collect()
+    }
+
+    /// Returns the member's name, or an empty string if it has not published one.
+    pub fn name(&self) -> &str {
+        self.members.get(&self.member_id).map_or("", |member| member.name.as_str())
+    }
+}
+
+/// Reads a `u64` from the `meta` bucket, or 0 if the key is missing.
+fn read_meta_u64(view: &View, name: &[u8]) -> Result<u64, Exit> {
+    let stored = view.get(b"meta", name).map_err(file::db_error_at(view.path()))?.unwrap_or_default();
+    Ok(stored.get(..8).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes))
+}
+
+fn members(view: &View) -> Result<BTreeMap<u64, Member>, Exit> {
+    let mut members = BTreeMap::new();
+    for pair in view.range(b"members", Bound::Unbounded, Bound::Unbounded).map_err(file::db_error_at(view.path()))? {
+        let (_, json) = pair.map_err(file::db_error_at(view.path()))?;
+        let member = parse_member(&json).map_err(Exit::error)?;
+        members.insert(member.id, member);
+    }
+    Ok(members)
+}
+
+/// Parses a member from a record of the `members` bucket or the context of a conf change.
+///
+/// # Errors
+/// Fails if `json` is not a valid member.
+pub fn parse_member(json: &[u8]) -> Result<Member, String> {
+    serde_json::from_slice(json).map_err(|e| format!("failed to decode a member record: {e}"))
+}
+
+/// Applies `entry` to `members` if it is a conf change.
+fn apply_conf_change(members: &mut BTreeMap<u64, Member>, entry: &Entry) -> Result<(), Exit> {
+    if entry.kind != EntryKind::ConfChange {
+        return Ok(());
+    }
+    let bad = |reason: String| Exit::error(format!("WAL entry {} has an invalid conf change: {reason}", entry.index));
+    let change = ConfChange::decode(entry.data.clone()).map_err(|e| bad(e.to_string()))?;
+    if change.kind == ConfChangeKind::RemoveNode {
+        members.remove(&change.node_id);
+        return Ok(());
+    }
+    let proposed = parse_member(&change.context).map_err(bad)?;
+    let member = members.entry(change.node_id).or_insert_with(|| Member { id: change.node_id, ..proposed.clone() });
+    match change.kind {
+        ConfChangeKind::AddNode => member.is_learner = false,
+        ConfChangeKind::AddLearnerNode => member.is_learner = true,
+        ConfChangeKind::UpdateNode => member.peer_urls = proposed.peer_urls,
+        ConfChangeKind::RemoveNode => {}
+    }
+    Ok(())
+}

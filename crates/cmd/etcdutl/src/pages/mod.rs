@@ -1,0 +1,325 @@
+//! Raw access to the pages of a bbolt file, for tools that inspect files too corrupted for the backend to open.
+//!
+//! ```text
+//! page      id u64 | flags u16 | count u16 | overflow u32, then elements; overflow pages follow the page
+//! branch    count × (pos u32 | ksize u32 | child u64), keys                 pos is relative to its element
+//! leaf      count × (flags u32 | pos u32 | ksize u32 | vsize u32), keys and values
+//! freelist  count × page u64; if count is 65535, the first u64 is the real count
+//! ```
+//! The file's contents are untrusted. A reference outside its page or the file is an error, with bbolt's message where it has one. Tree walks terminate even if pages form a cycle, because the number of page reads is limited to what a valid file could need.
+
+mod check;
+mod meta;
+mod tree;
+
+pub use check::check;
+pub use meta::{Meta, NO_FREELIST};
+pub use tree::{Bucket, Root};
+
+use crate::file;
+use cli::Exit;
+use disk::{File, LockKind, OpenOptions, RealDisk};
+use std::cell::Cell;
+use std::path::Path;
+use std::time::Duration;
+
+const HEADER: usize = 16;
+const ELEMENT: usize = 16;
+/// Range of accepted page sizes, in bytes.
+const PAGE_BYTES: std::ops::RangeInclusive<u32> = 512..=1 << 20;
+
+/// A bbolt file opened for reading raw pages.
+pub struct RawDb {
+    file: Box<dyn File>,
+    bytes: u64,
+    pub page_size: u64,
+    /// The high-water mark: the first never-used page, according to the meta page in use.
+    pub high_water_mark: u64,
+    /// Remaining budget of page reads, which stops cycles.
+    read_budget: Cell<u64>,
+}
+
+/// The type of a page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Branch,
+    Leaf,
+    Meta,
+    Freelist,
+    Unknown(u16),
+}
+
+impl std::fmt::Display for Kind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Kind::Branch => f.write_str("branch"),
+            Kind::Leaf => f.write_str("leaf"),
+            Kind::Meta => f.write_str("meta"),
+            Kind::Freelist => f.write_str("freelist"),
+            Kind::Unknown(flags) => write!(f, "unknown<{flags:02x}>"),
+        }
+    }
+}
+
+/// A page including its overflow pages, or the page of an inline bucket.
+#[derive(Clone, Debug)]
+pub struct Page {
+    pub bytes: Vec<u8>,
+}
+
+/// An element of a leaf or a branch.
+#[derive(Clone, Copy, Debug)]
+pub struct Element<'a> {
+    pub key: &'a [u8],
+    /// The value of a leaf element. Empty for a branch element.
+    pub value: &'a [u8],
+    /// The child page ID of a branch element. Zero for a leaf element.
+    pub child: u64,
+    /// Whether this is a leaf element whose value is a nested bucket.
+    pub is_bucket: bool,
+    /// Offset of the end of the key and value, relative to the element header.
+    end: usize,
+}
+
+pub(crate) fn read_u64(bytes: &[u8], at: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(bytes.get(at..at.checked_add(8)?)?.try_into().ok()?))
+}
+
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(bytes.get(at..at.checked_add(4)?)?.try_into().ok()?))
+}
+
+impl Page {
+    /// Wraps `bytes`, which must contain at least a page header.
+    fn new(bytes: Vec<u8>) -> Result<Page, String> {
+        if bytes.len() < HEADER {
+            return Err(format!("a page of {} bytes is shorter than its header", bytes.len()));
+        }
+        Ok(Page { bytes })
+    }
+
+    pub fn id(&self) -> u64 {
+        read_u64(&self.bytes, 0).unwrap_or_default()
+    }
+
+    pub fn kind(&self) -> Kind {
+        match u16::from_le_bytes([self.bytes[8], self.bytes[9]]) {
+            1 => Kind::Branch,
+            2 => Kind::Leaf,
+            4 => Kind::Meta,
+            0x10 => Kind::Freelist,
+            other => Kind::Unknown(other),
+        }
+    }
+
+    pub fn count(&self) -> usize {
+        usize::from(u16::from_le_bytes([self.bytes[10], self.bytes[11]]))
+    }
+
+    pub fn overflow(&self) -> u64 {
+        read_u32(&self.bytes, 12).unwrap_or_default().into()
+    }
+
+    /// Returns the element at `index`, which must be less than [`Page::count`].
+    ///
+    /// # Errors
+    /// Fails if the element points outside the page.
+    pub fn element(&self, index: usize) -> Result<Element<'_>, String> {
+        let is_leaf = self.kind() == Kind::Leaf;
+        self.element_as(index, is_leaf)
+            .ok_or_else(|| format!("element {index} of page {} points outside of the page", self.id()))
+    }
+
+    fn element_as(&self, index: usize, is_leaf: bool) -> Option<Element<'_>> {
+        let at = HEADER + index * ELEMENT;
+        let field = |n: usize| Some(read_u32(&self.bytes, at + 4 * n)? as usize);
+        let (pos, key_len, value_len) = match is_leaf {
+            true => (field(1)?, field(2)?, field(3)?),
+            false => (field(0)?, field(1)?, 0),
+        };
+        let (start, middle) = (at + pos, at + pos + key_len);
+        Some(Element {
+            key: self.bytes.get(start..middle)?,
+            value: self.bytes.get(middle..middle + value_len)?,
+            child: if is_leaf { 0 } else { read_u64(&self.bytes, at + 8)? },
+            is_bucket: is_leaf && field(0)? & 1 != 0,
+            end: pos + key_len + value_len,
+        })
+    }
+
+    /// Returns the number of bytes used by the header, elements, keys and values.
+    ///
+    /// # Errors
+    /// Fails if the last element points outside the page.
+    pub fn used_bytes(&self) -> Result<usize, String> {
+        match self.count() {
+            0 => Ok(HEADER),
+            count => Ok(HEADER + (count - 1) * ELEMENT + self.element(count - 1)?.end),
+        }
+    }
+
+    /// Returns the count that a freelist page declares, and the page IDs that it actually contains.
+    pub fn freelist(&self) -> (u64, impl Iterator<Item = u64>) {
+        const COUNT_OVERFLOW: usize = 0xffff;
+        let (count, first) = match self.count() {
+            COUNT_OVERFLOW => (read_u64(&self.bytes, HEADER).unwrap_or_default(), HEADER + 8),
+            count => (count as u64, HEADER),
+        };
+        let pages = self.bytes.get(first..).unwrap_or_default().chunks_exact(8).filter_map(|id| read_u64(id, 0));
+        (count, pages.take(usize::try_from(count).unwrap_or(usize::MAX)))
+    }
+
+    pub fn set_id(&mut self, id: u64) {
+        self.bytes[..8].copy_from_slice(&id.to_le_bytes());
+    }
+
+    pub fn set_count(&mut self, count: u16) {
+        self.bytes[10..12].copy_from_slice(&count.to_le_bytes());
+    }
+
+    pub fn set_overflow(&mut self, overflow: u32) {
+        self.bytes[12..16].copy_from_slice(&overflow.to_le_bytes());
+    }
+}
+
+/// Maximum number of pages past the end of a truncated file that are tried and reported individually, as bbolt does.
+const PAGES_PAST_EOF_MAX: u64 = 1000;
+
+impl RawDb {
+    /// Opens a file without validating it. Only the meta pages can be read through the result.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened.
+    pub fn open_unvalidated(path: &Path) -> Result<RawDb, Exit> {
+        let failed = |e: std::io::Error| Exit::error(format!("open {}: {}", path.display(), gocompat::format_os_error(&e)));
+        let file = RealDisk::shared().open(path, OpenOptions::read()).map_err(failed)?;
+        let bytes = file.len().map_err(failed)?;
+        Ok(RawDb { file, bytes, page_size: 0, high_water_mark: 0, read_budget: Cell::new(0) })
+    }
+
+    /// Opens a database by its first meta page, without locking it. Another process may be writing to it.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened or is not a bbolt database.
+    pub fn open_unlocked(path: &Path) -> Result<RawDb, Exit> {
+        let raw = RawDb::open_unvalidated(path)?;
+        let meta = raw.meta(0).map_err(|reason| Exit::error(format!("read Page size: {reason}")))?;
+        match meta.has_magic() {
+            true => raw.with_meta(path, &meta),
+            false => Err(Exit::error("read Page size: the Meta Page has wrong (unexpected) magic")),
+        }
+    }
+
+    /// Takes a shared lock on a database and opens it by its newest valid meta page.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened, is still locked after `lock_timeout`, or is not a bbolt database.
+    pub fn open_locked(path: &Path, lock_timeout: Duration) -> Result<RawDb, Exit> {
+        let raw = RawDb::open_unvalidated(path)?;
+        let lock = || {
+            raw.file
+                .try_lock(LockKind::FlockShared)
+                .map_err(|e| Exit::error(format!("lock {}: {}", path.display(), gocompat::format_os_error(&e))))
+        };
+        if !file::wait_for(lock_timeout, lock)? {
+            return Err(file::locked_error(path));
+        }
+        match raw.newest_meta() {
+            Some((_, meta)) => raw.with_meta(path, &meta),
+            None => {
+                let fault = raw.meta(0).ok().and_then(|meta| meta.validation_error()).unwrap_or("the file is too short");
+                Err(Exit::error(format!("invalid database ({}: {fault}); use a backup of the file", path.display())))
+            }
+        }
+    }
+
+    fn with_meta(mut self, path: &Path, meta: &Meta) -> Result<RawDb, Exit> {
+        if !PAGE_BYTES.contains(&meta.page_size) || !meta.page_size.is_power_of_two() {
+            return Err(Exit::error(format!("{}: invalid page size of {} bytes", path.display(), meta.page_size)));
+        }
+        self.page_size = meta.page_size.into();
+        self.high_water_mark = meta.end;
+        // Allow enough reads for several walks over the whole file.
+        self.read_budget.set(8 * (self.bytes / self.page_size) + 4 * PAGES_PAST_EOF_MAX);
+        Ok(self)
+    }
+
+    fn read(&self, at: u64, len: usize) -> Result<Vec<u8>, String> {
+        let fits = at.checked_add(len as u64).is_some_and(|end| end <= self.bytes);
+        if !fits {
+            return Err("EOF".into());
+        }
+        let mut bytes = vec![0; len];
+        self.file.read_exact_at(&mut bytes, at).map_err(|e| e.to_string())?;
+        Ok(bytes)
+    }
+
+    fn meta_at(&self, offset: u64) -> Result<Meta, String> {
+        let bytes = self.read(offset, HEADER + meta::BYTES)?;
+        Meta::from_page(&bytes).ok_or_else(|| "EOF".to_owned())
+    }
+
+    /// Reads meta page 0 or 1 without validating it. Page 1 is located with the page size from page 0.
+    ///
+    /// # Errors
+    /// Fails if the file is too short.
+    pub fn meta(&self, meta_id: u64) -> Result<Meta, String> {
+        match meta_id {
+            0 => self.meta_at(0),
+            _ => self.meta_at(self.meta_at(0)?.page_size.into()),
+        }
+    }
+
+    /// Returns the page ID and contents of the newest valid meta page.
+    pub fn newest_meta(&self) -> Option<(u64, Meta)> {
+        let valid = |meta_id| self.meta(meta_id).ok().filter(|meta| meta.validation_error().is_none()).map(|meta| (meta_id, meta));
+        let (first, second) = (valid(0), valid(1));
+        if second.as_ref().is_some_and(|(_, b)| first.as_ref().is_none_or(|(_, a)| b.txid > a.txid)) {
+            return second;
+        }
+        first
+    }
+
+    /// Returns the page ID at which full scans stop. This is the high-water mark, capped near the end of the file in case the meta page is corrupted.
+    pub fn walk_end(&self) -> u64 {
+        self.high_water_mark.min((self.bytes / self.page_size).saturating_add(PAGES_PAST_EOF_MAX))
+    }
+
+    /// Reads a page including its overflow pages.
+    ///
+    /// # Errors
+    /// Fails if the page is past the end of the file, has the wrong ID or has an impossible overflow count.
+    pub fn page(&self, id: u64) -> Result<Page, String> {
+        match self.read_budget.get().checked_sub(1) {
+            Some(left) => self.read_budget.set(left),
+            None => return Err("page read limit exceeded: the page references form a cycle".into()),
+        }
+        let at = id.checked_mul(self.page_size).ok_or("EOF")?;
+        // The cast is safe, because the page size is at most 1 MiB.
+        let page = Page::new(self.read(at, self.page_size as usize)?)?;
+        if page.id() != id {
+            return Err(format!("error: invalid value due to unexpected Page id: {} != {id}", page.id()));
+        }
+        let overflow = page.overflow();
+        // Subtract the two meta pages and this page.
+        if overflow >= self.high_water_mark.saturating_sub(3) && overflow > 0 {
+            return Err(format!(
+                "error: invalid value, Page claims to have {overflow} overflow pages (>=hwm={}). Interrupting to avoid \
+                 risky OOM",
+                self.high_water_mark
+            ));
+        }
+        match usize::try_from((overflow + 1) * self.page_size) {
+            Ok(len) if overflow > 0 => Page::new(self.read(at, len)?),
+            _ => Ok(page),
+        }
+    }
+
+    /// Reads the bytes of one page without validating them.
+    ///
+    /// # Errors
+    /// Fails if the page is past the end of the file.
+    pub fn page_bytes(&self, id: u64) -> Result<Vec<u8>, String> {
+        self.read(id.checked_mul(self.page_size).ok_or("EOF")?, self.page_size as usize)
+    }
+}

@@ -1,0 +1,334 @@
+//! The `snapshot restore` command, which turns a database snapshot into the data directory of a new cluster's member.
+//!
+//! ```text
+//! DATA/member/snap/db                      the snapshot, with the new members, index = number of members, term 1
+//! DATA/member/snap/…1-….snap               the membership, for releases before 3.8
+//! WAL/0000000000000000-0000000000000000.wal   a committed conf change per member, then a snapshot record
+//! ```
+//!
+//! The checksum is verified before any file is created, so a rejected snapshot leaves nothing behind. A restore without a revision bump prints a warning, because revisions may go backward.
+
+use crate::checksum::{self, Checksum};
+use crate::cluster::{self, Cluster};
+use crate::{file, log, membership, status};
+use api::pb::etcdserverpb::Metadata;
+use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata};
+use bolt::Fill;
+use bytes::Bytes;
+use cli::{Call, Exit, Flag, Kind, eprint_line};
+use disk::RealDisk;
+use gocompat::log_string;
+use prost::Message as _;
+use std::fs::{File, OpenOptions};
+use std::io::{Read, Seek as _, SeekFrom, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use wal::snap::Snapshotter;
+use wal::{Wal, WalOptions, WalSnapshot};
+
+const COPY_BYTES: usize = 1 << 20;
+
+/// Flags of `snapshot restore`.
+pub const FLAGS: &[Flag] = &[
+    Flag::new("data-dir", Kind::Text, "", "Path to the output data directory"),
+    Flag::new("wal-dir", Kind::Text, "", "Path to the WAL directory (use --data-dir if none given)"),
+    Flag::new("initial-cluster", Kind::Text, "default=http://localhost:2380", "Initial cluster configuration for restore bootstrap"),
+    Flag::new("initial-cluster-token", Kind::Text, "etcd-cluster", "Initial cluster token for the etcd cluster during restore bootstrap"),
+    Flag::new("initial-advertise-peer-urls", Kind::Text, "http://localhost:2380", "List of this member's peer URLs to advertise to the rest of the cluster"),
+    Flag::new("name", Kind::Text, "default", "Human-readable name for this member"),
+    Flag::switch("skip-hash-check", "Ignore snapshot integrity hash value (required if copied from data directory)"),
+    Flag::new("initial-memory-map-size", Kind::Uint, "10737418240", "Initial memory map size of the database in bytes. Has no effect in oxetcd, which does not memory-map the database"),
+    Flag::new("bump-revision", Kind::Uint, "0", "How much to increase the latest revision after restore"),
+    Flag::switch("mark-compacted", "Mark the latest revision after restore as the point of scheduled compaction (required if --bump-revision > 0, disallowed otherwise)"),
+];
+
+/// The parameters of a restore: the new cluster, and the paths of the member's files.
+pub struct RestorePlan {
+    source: PathBuf,
+    pub data_dir: PathBuf,
+    wal_dir: PathBuf,
+    name: String,
+    cluster: Cluster,
+    skip_hash_check: bool,
+    bump: u64,
+    map_bytes: u64,
+}
+
+/// Runs `snapshot restore FILE`.
+pub fn run(call: &mut Call) -> Result<(), Exit> {
+    if call.args().len() != 1 {
+        return Err(Exit::arguments("snapshot restore requires exactly one argument"));
+    }
+    let plan = RestorePlan::new(call, Path::new(&call.arg(0)))?;
+    plan.ensure_target_empty()?;
+    plan.log("snapshot/v3_snapshot.go:306", "restoring snapshot");
+    let (mut source, size) = open_verified(&plan)?;
+    plan.copy(&mut source, size)?;
+    plan.bootstrap()?;
+    plan.log("snapshot/v3_snapshot.go:334", "restored snapshot");
+    Ok(())
+}
+
+/// Warns that revisions may go backward. This is the only notice, because such a cluster looks healthy while its clients miss changes.
+fn warn_of_old_revisions(newest: i64) {
+    eprint_line(format!(
+        "WARNING: the restored cluster resumes at revision {newest}. Clients that saw later revisions (watches, caches, Kubernetes) will miss changes without an error.\nWARNING: to force them to resync, restore all members with --bump-revision 1000000000 --mark-compacted."
+    ));
+}
+
+/// Builds a restore plan from the values of [`FLAGS`].
+fn plan_from_flags(call: &Call, source: &Path) -> Result<RestorePlan, Exit> {
+    let flags = &call.parsed;
+    let (bump, mark_compacted) = (flags.uint("bump-revision"), flags.is_true("mark-compacted"));
+    if (bump > 0) != mark_compacted {
+        return Err(Exit::arguments("--mark-compacted and --bump-revision must be used together"));
+    }
+    let name = flags.text("name").to_owned();
+    let data_dir = match flags.text("data-dir") {
+        "" => PathBuf::from(format!("{name}.etcd")),
+        dir => PathBuf::from(dir),
+    };
+    let wal_dir = match flags.text("wal-dir") {
+        "" => data_dir.join("member/wal"),
+        dir => PathBuf::from(dir),
+    };
+    let advertised = cluster::url_list(flags.text("initial-advertise-peer-urls")).map_err(Exit::error)?;
+    let urls = cluster::initial_cluster(flags.text("initial-cluster")).map_err(Exit::error)?;
+    cluster::verify(&name, &urls, &advertised).map_err(Exit::error)?;
+    let cluster = Cluster::new(&urls, flags.text("initial-cluster-token")).map_err(Exit::error)?;
+    Ok(RestorePlan {
+        source: source.to_path_buf(),
+        data_dir,
+        wal_dir,
+        name,
+        cluster,
+        skip_hash_check: flags.is_true("skip-hash-check"),
+        bump,
+        map_bytes: flags.uint("initial-memory-map-size"),
+    })
+}
+
+impl RestorePlan {
+    /// Builds a plan to restore the database at `source`, from the values of [`FLAGS`].
+    ///
+    /// # Errors
+    /// Fails if the flags are invalid, with Go etcd's message where it has one.
+    pub fn new(call: &Call, source: &Path) -> Result<RestorePlan, Exit> {
+        plan_from_flags(call, source)
+    }
+
+    /// Checks that the restore will not overwrite existing data.
+    ///
+    /// # Errors
+    /// Fails if the data directory is not empty or the WAL directory exists.
+    pub fn ensure_target_empty(&self) -> Result<(), Exit> {
+        ensure_target_empty(self)
+    }
+
+    fn snap_dir(&self) -> PathBuf {
+        self.data_dir.join("member/snap")
+    }
+
+    /// Returns the path of the new member's database.
+    pub fn db_path(&self) -> PathBuf {
+        self.snap_dir().join("db")
+    }
+
+    /// Creates the directories and copies the first `size` bytes of `source` to the new database.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn copy(&self, source: &mut File, size: u64) -> Result<(), Exit> {
+        let text = |e: std::io::Error| Exit::error(format!("{}: {}", self.data_dir.display(), gocompat::format_os_error(&e)));
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(self.snap_dir()).map_err(text)?;
+        copy(source, size, &self.db_path()).map_err(text)
+    }
+
+    /// Writes the new membership to the copied database and creates the WAL. Warns if the revision is not bumped.
+    ///
+    /// # Errors
+    /// Fails if the database is invalid or on an I/O error.
+    pub fn bootstrap(&self) -> Result<(), Exit> {
+        let newest = rewrite_database(self, &self.db_path())?;
+        write_wal(self, &self.snap_dir())?;
+        crate::verify::directory(&self.data_dir, Some(&self.wal_dir))?;
+        if self.bump == 0 {
+            warn_of_old_revisions(newest);
+        }
+        Ok(())
+    }
+
+    fn log(&self, caller: &str, message: &str) {
+        let path = |path: &Path| log_string(&path.display().to_string());
+        log::info(
+            caller,
+            message,
+            &[
+                ("path", path(&self.source)),
+                ("wal-dir", path(&self.wal_dir)),
+                ("data-dir", path(&self.data_dir)),
+                ("snap-dir", path(&self.data_dir.join("member/snap"))),
+                ("initial-memory-map-size", self.map_bytes.to_string()),
+            ],
+        );
+    }
+}
+
+/// Fails if the data directory is not empty or the WAL directory exists.
+fn ensure_target_empty(plan: &RestorePlan) -> Result<(), Exit> {
+    let taken = match std::fs::read_dir(&plan.data_dir) {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(e) => e.kind() != std::io::ErrorKind::NotFound,
+    };
+    if taken {
+        let dir = log_string(&plan.data_dir.display().to_string());
+        return Err(Exit::error(format!("data-dir {dir} not empty or could not be read")));
+    }
+    match plan.wal_dir.exists() {
+        true => Err(Exit::error(format!("wal-dir {} exists", log_string(&plan.wal_dir.display().to_string())))),
+        false => Ok(()),
+    }
+}
+
+/// Opens the snapshot file and verifies its checksum. Returns the rewound file and the database size without the checksum.
+fn open_verified(plan: &RestorePlan) -> Result<(File, u64), Exit> {
+    let path = plan.source.display();
+    let text = |operation: &str, e: &std::io::Error| Exit::error(format!("{operation} {path}: {}", gocompat::format_os_error(e)));
+    let mut source = File::open(&plan.source).map_err(|e| text("open", &e))?;
+    let size = source.metadata().map_err(|e| text("stat", &e))?.len();
+    if size < checksum::BYTES {
+        return Err(Exit::error(format!("seek {path}: invalid argument")));
+    }
+    let has_checksum = checksum::is_present(size);
+    if !has_checksum && !plan.skip_hash_check {
+        return Err(Exit::error("snapshot missing hash but --skip-hash-check=false"));
+    }
+    let size = if has_checksum { size - checksum::BYTES } else { size };
+    if !plan.skip_hash_check
+        && let Checksum::Mismatch(error) = checksum::verify(&source).map_err(|e| text("read", &e))?
+    {
+        return Err(Exit::error(error));
+    }
+    source.seek(SeekFrom::Start(0)).map_err(|e| text("seek", &e))?;
+    Ok((source, size))
+}
+
+fn for_each_chunk(source: &mut File, size: u64, mut each: impl FnMut(&[u8]) -> std::io::Result<()>) -> std::io::Result<()> {
+    let mut buffer = vec![0; COPY_BYTES];
+    let mut left = size;
+    while left > 0 {
+        let n = usize::try_from(left).unwrap_or(COPY_BYTES).min(COPY_BYTES);
+        source.read_exact(&mut buffer[..n])?;
+        each(&buffer[..n])?;
+        left -= n as u64;
+    }
+    Ok(())
+}
+
+fn copy(source: &mut File, size: u64, target: &Path) -> std::io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(target)?;
+    for_each_chunk(source, size, |chunk| file.write_all(chunk))?;
+    file.sync_all()
+}
+
+/// Replaces the members, resets the index and term, and bumps the revision, all in one transaction. Returns the revision before the bump.
+fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
+    let db = file::open(path, false, Duration::ZERO)?;
+    let newest = status::records(&db.view())?.try_fold(0, |_, record| record.map(|r| r.main))?;
+    let mut tx = db.begin().map_err(file::db_error_at(path))?;
+    log::info("schema/membership.go:125", "Trimming membership information from the backend...", &[]);
+    for bucket in ["members", "members_removed"] {
+        tx.delete_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
+        tx.create_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
+    }
+    for bucket in ["key", "meta"] {
+        tx.create_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
+    }
+    let mut put = |bucket: &str, key: Bytes, value: Bytes| {
+        tx.put(bucket.as_bytes(), key, value, Fill::Half).map_err(file::db_error_at(path))
+    };
+    if plan.bump > 0 {
+        let bumped = bump_revision(newest, plan.bump)?;
+        put("key", revision_bytes(bumped), Bytes::new())?;
+        put("meta", Bytes::from_static(b"scheduledCompactRev"), revision_bytes(bumped))?;
+    }
+    for member in &plan.cluster.members {
+        put("members", format!("{:x}", member.id).into(), member.json().into())?;
+        let urls: Vec<String> = member.peer_urls.iter().map(|url| log_string(url)).collect();
+        log::info(
+            "membership/cluster.go:408",
+            "added member",
+            &[
+                ("cluster-id", log_string(&format!("{:x}", plan.cluster.id))),
+                ("local-member-id", log_string("0")),
+                ("added-peer-id", log_string(&format!("{:x}", member.id))),
+                ("added-peer-peer-urls", format!("[{}]", urls.join(", "))),
+                ("added-peer-is-learner", "false".into()),
+            ],
+        );
+    }
+    let count = plan.cluster.members.len() as u64;
+    put("meta", Bytes::from_static(b"consistent_index"), Bytes::copy_from_slice(&count.to_be_bytes()))?;
+    put("meta", Bytes::from_static(b"term"), Bytes::copy_from_slice(&1u64.to_be_bytes()))?;
+    tx.commit().map_err(file::db_error_at(path))?;
+    Ok(newest)
+}
+
+fn bump_revision(newest: i64, bump: u64) -> Result<i64, Exit> {
+    let bumped = i64::try_from(bump).ok().and_then(|bump| newest.checked_add(bump));
+    let bumped = bumped.filter(|bumped| *bumped <= store::REVISION_MAX).ok_or_else(|| {
+        Exit::error(format!(
+            "--bump-revision={bump} raises revision {newest} beyond the largest supported revision ({})",
+            store::REVISION_MAX
+        ))
+    })?;
+    log::info(
+        "snapshot/v3_snapshot.go:397",
+        "bumping latest revision",
+        &[
+            ("latest-revision", newest.to_string()),
+            ("bump-amount", bump.to_string()),
+            ("new-latest-revision", bumped.to_string()),
+        ],
+    );
+    log::info("snapshot/v3_snapshot.go:414", "marking revision compacted", &[("revision", bumped.to_string())]);
+    Ok(bumped)
+}
+
+fn revision_bytes(main: i64) -> Bytes {
+    let mut bytes = main.to_be_bytes().to_vec();
+    bytes.push(b'_');
+    bytes.extend_from_slice(&0i64.to_be_bytes());
+    bytes.into()
+}
+
+/// Writes the WAL and `.snap` file of a new cluster, whose only entries add its members.
+fn write_wal(plan: &RestorePlan, snap_dir: &Path) -> Result<(), Exit> {
+    let failed = |e: wal::WalError| Exit::error(e);
+    let members = &plan.cluster.members;
+    let own =
+        members.iter().find(|m| m.name == plan.name).ok_or_else(|| Exit::error("--name is not in --initial-cluster"))?;
+    let metadata = Metadata { node_id: Some(own.id), cluster_id: Some(plan.cluster.id) };
+    let disk = RealDisk::shared();
+    let mut log = Wal::create(disk.clone(), &plan.wal_dir, metadata.encode_to_vec().into(), WalOptions::default())
+        .map_err(failed)?;
+    let entries: Vec<Entry> = (1..).zip(members).map(|(index, member)| add_member_entry(index, member)).collect();
+    let (commit, term) = (members.len() as u64, 1);
+    let vote = members.first().map_or(0, |member| member.id);
+    log.append(&HardState { term, vote, commit }, &entries).map_err(failed)?;
+    let conf_state = ConfState { voters: members.iter().map(|m| m.id).collect(), ..ConfState::default() };
+    let snapshot = Snapshot {
+        data: membership::v2_json(members).into(),
+        metadata: SnapshotMetadata { conf_state: conf_state.clone(), index: commit, term },
+    };
+    Snapshotter::new(disk, snap_dir).save(&snapshot).map_err(failed)?;
+    log.save_snapshot(&WalSnapshot { index: commit, term, conf_state: Some(conf_state) }).map_err(failed)?;
+    log.sync().map_err(failed)?;
+    log.close().map_err(failed)
+}
+
+fn add_member_entry(index: u64, member: &cluster::Member) -> Entry {
+    let change = ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: member.id, context: member.json().into() };
+    Entry { term: 1, index, kind: EntryKind::ConfChange, data: change.encode().into() }
+}

@@ -1,0 +1,142 @@
+//! Per-RPC helpers for the gRPC proxy: request metadata, deadlines and message encoding.
+
+use api::wire::Message;
+use client::Client;
+use client::Codec;
+use http::{HeaderMap, Request, Response};
+use grpc::Metered;
+use std::pin::Pin;
+use std::time::Duration;
+use tokio_stream::Stream;
+use tonic::body::Body;
+use tonic::codec::CompressionEncoding;
+use tonic::server::Grpc;
+use tonic::{Status, Streaming};
+
+/// Maximum request size in bytes. This is grpc-go's default, which Go etcd's proxy does not change.
+const REQUEST_MAX: usize = 4 << 20;
+
+/// The metadata of a client RPC that is forwarded to the cluster.
+#[derive(Clone, Debug, Default)]
+pub struct CallContext {
+    pub token: Option<String>,
+    pub leader_required: bool,
+    /// The client's timeout, measured from the arrival of the request.
+    pub timeout: Option<Duration>,
+}
+
+impl CallContext {
+    /// Extracts the context from the request headers.
+    ///
+    /// # Errors
+    /// Fails if `grpc-timeout` is malformed or zero.
+    pub fn from_headers(headers: &HeaderMap) -> Result<CallContext, Status> {
+        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        let timeout = grpc::parse_grpc_timeout(headers.get("grpc-timeout"))
+            .map_err(|reason| Status::internal(format!("malformed grpc-timeout: {reason}")))?;
+        if timeout == Some(Duration::ZERO) {
+            return Err(Status::deadline_exceeded("context deadline exceeded"));
+        }
+        Ok(CallContext {
+            token: text("token").or(text("authorization")).map(grpc::bare_token).filter(|token| !token.is_empty()),
+            leader_required: text("hasleader") == Some("true"),
+            timeout,
+        })
+    }
+
+    /// Returns a client that uses the caller's token, leader requirement and timeout.
+    pub fn upstream_client(&self, client: &Client) -> Client {
+        let client = client.with_token(self.token.clone());
+        let client = if self.leader_required { client.with_leader_required() } else { client };
+        match self.timeout {
+            Some(timeout) => client.with_timeout(timeout),
+            None => client,
+        }
+    }
+}
+
+/// Returns a gRPC handler that decodes and encodes the messages of one method.
+fn grpc<Q, R>(headers: &HeaderMap) -> Grpc<Codec<R, Q>>
+where
+    Q: Message,
+    R: Message,
+{
+    let grpc =
+        Grpc::new(Codec::default()).accept_compressed(CompressionEncoding::Gzip).max_decoding_message_size(REQUEST_MAX);
+    // Like grpc-go, compress the response with gzip if the request was compressed.
+    match headers.get("grpc-encoding").is_some_and(|value| value.as_bytes() == b"gzip") {
+        true => grpc.send_compressed(CompressionEncoding::Gzip),
+        false => grpc,
+    }
+}
+
+type ResponseFuture<T> = Pin<Box<dyn Future<Output = Result<tonic::Response<T>, Status>> + Send>>;
+
+/// Adapts a closure to tonic's `UnaryService`.
+struct Unary<F>(Option<F>);
+
+impl<Q, R, F, A> tonic::server::UnaryService<Q> for Unary<F>
+where
+    R: Send + 'static,
+    F: FnOnce(Q) -> A,
+    A: Future<Output = Result<R, Status>> + Send + 'static,
+{
+    type Response = R;
+    type Future = ResponseFuture<R>;
+
+    fn call(&mut self, request: tonic::Request<Q>) -> ResponseFuture<R> {
+        let call = self.0.take().map(|call| call(request.into_inner()));
+        Box::pin(async move {
+            match call {
+                Some(call) => call.await.map(tonic::Response::new),
+                None => Err(Status::internal("RPC handler was called twice")),
+            }
+        })
+    }
+}
+
+/// Serves a unary RPC with `handler`.
+pub async fn unary<Q, R, F, A>(request: Request<Body>, handler: F) -> Response<Body>
+where
+    Q: Message,
+    R: Message,
+    F: FnOnce(Q) -> A + Send,
+    A: Future<Output = Result<R, Status>> + Send + 'static,
+{
+    let request = Metered::wrap(request, REQUEST_MAX, true);
+    // tonic drops the body after decoding, but the request must count against the memory budget until the response is ready.
+    let _counted = request.body().clone();
+    grpc::<Q, R>(request.headers()).unary(Unary(Some(handler)), request).await
+}
+
+/// Adapts a closure to tonic's `StreamingService`.
+struct Streams<F>(Option<F>);
+
+impl<Q, R, F, S> tonic::server::StreamingService<Q> for Streams<F>
+where
+    F: FnOnce(Streaming<Q>) -> S,
+    S: Stream<Item = Result<R, Status>> + Send + 'static,
+    R: Send + 'static,
+{
+    type Response = R;
+    type ResponseStream = S;
+    type Future = ResponseFuture<S>;
+
+    fn call(&mut self, request: tonic::Request<Streaming<Q>>) -> ResponseFuture<S> {
+        let responses = self.0.take().map(|handler| handler(request.into_inner()));
+        let responses = responses.ok_or_else(|| Status::internal("RPC handler was called twice")).map(tonic::Response::new);
+        Box::pin(std::future::ready(responses))
+    }
+}
+
+/// Serves a server-streaming or bidirectional RPC with `handler`.
+pub async fn streaming<Q, R, F, S>(request: Request<Body>, handler: F) -> Response<Body>
+where
+    Q: Message,
+    R: Message,
+    F: FnOnce(Streaming<Q>) -> S + Send,
+    S: Stream<Item = Result<R, Status>> + Send + 'static,
+{
+    let request = Metered::wrap(request, REQUEST_MAX, false);
+    grpc::<Q, R>(request.headers()).streaming(Streams(Some(handler)), request).await
+}

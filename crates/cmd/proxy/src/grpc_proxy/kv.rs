@@ -1,0 +1,243 @@
+//! The proxy's KV service: namespacing, read ordering, response caching and key leasing.
+
+use super::cache::Cache;
+use super::call::CallContext;
+use api::pb::etcdserverpb as pb;
+use bytes::Bytes;
+use client::{Client, Leasing, Namespace, Ordered};
+use parking_lot::Mutex;
+use pb::request_op::Request;
+use grpc::metrics;
+use std::time::{Duration, Instant};
+use tonic::{Code, Status};
+
+/// How long to assume that auth is disabled after an unauthenticated request succeeds. Cached data was read without credentials, so it must not be served once auth is enabled.
+const AUTH_PROBE_TTL: Duration = Duration::from_secs(1);
+/// How long a read of a leased key waits for the cluster to confirm that auth is disabled.
+const LEASED_AUTH_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The proxy's implementation of the KV service.
+#[derive(Debug)]
+pub struct Kv {
+    client: Client,
+    pub namespace: Option<Namespace>,
+    /// Enforces monotonic read revisions, if `--experimental-serializable-ordering` is set.
+    ordered: Option<Ordered>,
+    /// Serves linearizable reads of leased keys locally, if `--experimental-leasing-prefix` is set.
+    leasing: Option<Leasing>,
+    cache: Cache,
+    /// When the last successful unauthenticated probe was sent.
+    auth_disabled_at: Mutex<Option<Instant>>,
+    /// When an auth probe last timed out or found the cluster unavailable.
+    probe_failed_at: Mutex<Option<Instant>>,
+}
+
+impl Kv {
+    pub fn new(client: Client, namespace: Option<Namespace>, ordered: Option<Ordered>, leasing: Option<Leasing>) -> Kv {
+        Kv {
+            client,
+            namespace,
+            ordered,
+            leasing,
+            cache: Cache::default(),
+            auth_disabled_at: Mutex::default(),
+            probe_failed_at: Mutex::default(),
+        }
+    }
+
+    /// Returns whether the cache may be used: the request has no auth token and read ordering is disabled.
+    fn is_cacheable(&self, context: &CallContext) -> bool {
+        context.token.is_none() && self.ordered.is_none()
+    }
+
+    /// Checks that the caller may be served from memory. For a caller without a token, probes whether auth is disabled, unless that was confirmed recently.
+    async fn check_auth(&self, context: &CallContext) -> Result<(), Status> {
+        let auth_disabled = self.auth_disabled_at.lock().is_some_and(|sent| sent.elapsed() < AUTH_PROBE_TTL);
+        if context.token.is_some() || auth_disabled {
+            return Ok(());
+        }
+        let sent = Instant::now();
+        let probe =
+            pb::RangeRequest { key: "\0".into(), serializable: true, count_only: true, ..Default::default() };
+        context.upstream_client(&self.client).range(probe).await?;
+        *self.auth_disabled_at.lock() = Some(sent);
+        Ok(())
+    }
+
+    /// Like `check_auth`, but succeeds if the cluster is unreachable, because leased keys must stay readable then. The lease bounds the exposure, since it cannot be renewed without credentials once auth is enabled.
+    async fn check_auth_leased(&self, context: &CallContext) -> Result<(), Status> {
+        let probe_failed = || self.probe_failed_at.lock().is_some_and(|at| at.elapsed() < AUTH_PROBE_TTL);
+        if self.leasing.is_none() || probe_failed() {
+            return Ok(());
+        }
+        match tokio::time::timeout(LEASED_AUTH_PROBE_TIMEOUT, self.check_auth(context)).await {
+            Ok(Err(status)) if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) => Err(status),
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) | Err(_) => {
+                *self.probe_failed_at.lock() = Some(Instant::now());
+                Ok(())
+            }
+        }
+    }
+
+    /// Discards the assumption that auth is disabled. Called after forwarding AuthEnable.
+    pub fn reset_auth_probe(&self) {
+        *self.auth_disabled_at.lock() = None;
+    }
+
+    pub async fn range(&self, context: CallContext, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
+        let is_cacheable = self.is_cacheable(&context);
+        if request.serializable && is_cacheable {
+            let found = self.cache.get(&request).map_err(|e| {
+                metrics::PROXY_HITS.add(1);
+                Status::from(client::Error::from_server_error(&e))
+            })?;
+            if let Some(response) = found {
+                self.check_auth(&context).await?;
+                metrics::PROXY_HITS.add(1);
+                return Ok(response);
+            }
+            metrics::PROXY_MISSES.add(1);
+        }
+        let read = self.cache.begin_read();
+        let mut inner = request.clone();
+        if let Some(namespace) = &self.namespace {
+            namespace.prefix_range(&mut inner)?;
+        }
+        self.check_auth_leased(&context).await?;
+        let client = context.upstream_client(&self.client);
+        let mut response = match (&self.leasing, &self.ordered) {
+            // A leased key is always current, so it needs no ordering check.
+            (Some(leasing), _) if !inner.serializable => leasing.with_client(client).range(inner).await?,
+            (_, Some(ordered)) => ordered.with_client(client).range(inner).await?,
+            (Some(leasing), None) => leasing.with_client(client).range(inner).await?,
+            (None, None) => client.range(inner).await?,
+        };
+        if let Some(namespace) = &self.namespace {
+            namespace.unprefix_range(&mut response);
+        }
+        if is_cacheable {
+            read.store(&request, &response);
+        }
+        drop(read);
+        self.update_cache_metric();
+        Ok(response)
+    }
+
+    pub async fn put(&self, context: CallContext, mut request: pb::PutRequest) -> Result<pb::PutResponse, Status> {
+        let guard = InvalidationGuard::new(self, vec![(request.key.clone(), Bytes::new())]);
+        if let Some(namespace) = &self.namespace {
+            namespace.prefix_put(&mut request)?;
+        }
+        let client = context.upstream_client(&self.client);
+        let mut response = match &self.leasing {
+            Some(leasing) => leasing.with_client(client).put(request).await?,
+            None => client.put(request).await?,
+        };
+        if let Some(namespace) = &self.namespace {
+            namespace.unprefix_put(&mut response);
+        }
+        guard.complete(response.header.as_ref());
+        Ok(response)
+    }
+
+    pub async fn delete_range(
+        &self,
+        context: CallContext,
+        mut request: pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse, Status> {
+        let guard = InvalidationGuard::new(self, vec![(request.key.clone(), request.range_end.clone())]);
+        if let Some(namespace) = &self.namespace {
+            namespace.prefix_delete_range(&mut request)?;
+        }
+        let client = context.upstream_client(&self.client);
+        let mut response = match &self.leasing {
+            Some(leasing) => leasing.with_client(client).delete_range(request).await?,
+            None => client.delete_range(request).await?,
+        };
+        if let Some(namespace) = &self.namespace {
+            namespace.unprefix_delete_range(&mut response);
+        }
+        guard.complete(response.header.as_ref());
+        Ok(response)
+    }
+
+    pub async fn txn(&self, context: CallContext, mut request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
+        let mut ranges = Vec::new();
+        collect_written(&request, &mut ranges);
+        let guard = InvalidationGuard::new(self, ranges);
+        if let Some(namespace) = &self.namespace {
+            namespace.prefix_txn(&mut request)?;
+        }
+        self.check_auth_leased(&context).await?;
+        let client = context.upstream_client(&self.client);
+        let mut response = match (&self.leasing, &self.ordered) {
+            (Some(leasing), _) => leasing.with_client(client).txn(request).await?,
+            (None, Some(ordered)) => ordered.with_client(client).txn(request).await?,
+            (None, None) => client.txn(request).await?,
+        };
+        if let Some(namespace) = &self.namespace {
+            namespace.unprefix_txn(&mut response);
+        }
+        guard.complete(response.header.as_ref());
+        Ok(response)
+    }
+
+    pub async fn compact(
+        &self,
+        context: CallContext,
+        request: pb::CompactionRequest,
+    ) -> Result<pb::CompactionResponse, Status> {
+        let revision = request.revision;
+        let response = context.upstream_client(&self.client).compact(request).await?;
+        self.cache.compact(revision);
+        Ok(response)
+    }
+
+    fn update_cache_metric(&self) {
+        metrics::PROXY_KEYS.set(i64::try_from(self.cache.len()).unwrap_or(i64::MAX));
+    }
+}
+
+/// Invalidates the cached ranges of a write before it is sent, and again on drop, whether or not it succeeded.
+struct InvalidationGuard<'a> {
+    kv: &'a Kv,
+    ranges: Vec<(Bytes, Bytes)>,
+}
+
+impl InvalidationGuard<'_> {
+    fn new(kv: &Kv, ranges: Vec<(Bytes, Bytes)>) -> InvalidationGuard<'_> {
+        let guard = InvalidationGuard { kv, ranges };
+        guard.invalidate();
+        guard
+    }
+
+    /// Records the revision of the completed write.
+    fn complete(self, header: Option<&pb::ResponseHeader>) {
+        self.kv.cache.record_write(header.map_or(0, |header| header.revision));
+    }
+
+    fn invalidate(&self) {
+        self.ranges.iter().for_each(|(key, end)| self.kv.cache.invalidate(key, end));
+        self.kv.update_cache_metric();
+    }
+}
+
+impl Drop for InvalidationGuard<'_> {
+    fn drop(&mut self) {
+        self.invalidate();
+    }
+}
+
+/// Collects the ranges that a transaction may write. As in Go etcd, compared ranges are included, because the comparison may reveal newer data than the cache holds.
+fn collect_written(txn: &pb::TxnRequest, ranges: &mut Vec<(Bytes, Bytes)>) {
+    ranges.extend(txn.compare.iter().map(|compare| (compare.key.clone(), compare.range_end.clone())));
+    for operation in txn.success.iter().chain(&txn.failure) {
+        match &operation.request {
+            Some(Request::RequestPut(put)) => ranges.push((put.key.clone(), Bytes::new())),
+            Some(Request::RequestDeleteRange(delete)) => ranges.push((delete.key.clone(), delete.range_end.clone())),
+            Some(Request::RequestTxn(txn)) => collect_written(txn, ranges),
+            Some(Request::RequestRange(_)) | None => {}
+        }
+    }
+}

@@ -1,0 +1,450 @@
+//! Groups of watchers on the same key range, and the upstream watches that feed them.
+
+use super::stream::{OfferResult, Outbox};
+use api::pb::etcdserverpb as pb;
+use api::pb::mvccpb::{Event, event::EventType};
+use bytes::Bytes;
+use client::{Client, Error, Namespace, Watch};
+use parking_lot::Mutex;
+use prost::Message as _;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+
+/// Size in bytes at which responses are fragmented for clients that opt in: etcd's default `--max-request-bytes` plus gRPC overhead.
+const FRAGMENT_BYTES: usize = 2 << 20;
+
+/// The parameters that must match for watchers to share an upstream watch.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct WatchKey {
+    pub key: Bytes,
+    pub end: Bytes,
+    pub prev_kv: bool,
+    pub leader_required: bool,
+    /// Watchers with different credentials never share a watch, because the cluster can revoke only its creator's access.
+    pub token: Option<String>,
+}
+
+/// A watch created by a proxy client.
+#[derive(Clone, Debug)]
+pub struct Watcher {
+    pub outbox: Arc<Outbox>,
+    /// Watch ID on the client's stream.
+    pub id: i64,
+    /// Next revision to deliver. 0 means to start after the revision at which the watch is created.
+    pub next: i64,
+    pub created: bool,
+    pub wants_progress: bool,
+    pub takes_fragments: bool,
+    pub filters: Vec<i32>,
+    /// Counts this watcher against the memory budget.
+    pub _charge: Arc<grpc::Charge>,
+}
+
+/// All watches served by the proxy.
+#[derive(Debug)]
+pub struct WatchProxy {
+    client: Client,
+    namespace: Option<Namespace>,
+    hubs: Mutex<HashMap<WatchKey, Arc<Hub>>>,
+}
+
+/// The watcher groups of one key range.
+#[derive(Debug)]
+struct Hub {
+    range: WatchKey,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    groups: BTreeMap<u64, Group>,
+    last_group_id: u64,
+    /// Whether this hub has been removed from the proxy's hub map.
+    removed: bool,
+}
+
+#[derive(Debug)]
+struct Group {
+    watchers: Vec<Watcher>,
+    /// Next revision to deliver, or 0 if it is unknown until the upstream watch is created.
+    next: i64,
+    created: bool,
+    /// Whether the group has finished replaying history.
+    is_synced: bool,
+    progress_request: Arc<Notify>,
+    pump: AbortHandle,
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        self.pump.abort();
+    }
+}
+
+impl WatchProxy {
+    /// Creates a watch proxy that opens upstream watches through `client`.
+    pub fn new(client: Client, namespace: Option<Namespace>) -> Arc<WatchProxy> {
+        Arc::new(WatchProxy { client, namespace, hubs: Mutex::default() })
+    }
+
+    /// Starts a watcher in a new group.
+    pub fn add(self: &Arc<Self>, range: &WatchKey, watcher: Watcher) {
+        let mut hubs = self.hubs.lock();
+        let hub = hubs
+            .entry(range.clone())
+            .or_insert_with(|| Arc::new(Hub { range: range.clone(), state: Mutex::default() }));
+        let hub = hub.clone();
+        let mut state = hub.state.lock();
+        drop(hubs);
+        debug_assert!(!state.removed, "a removed hub must not be in the map");
+        self.start_group(&hub, &mut state, watcher);
+    }
+
+    fn start_group(self: &Arc<Self>, hub: &Arc<Hub>, state: &mut State, watcher: Watcher) {
+        // Do not restart a watcher that was canceled in the meantime.
+        if !watcher.outbox.contains(watcher.id) {
+            return;
+        }
+        state.last_group_id += 1;
+        let (group_id, progress_request) = (state.last_group_id, Arc::new(Notify::new()));
+        let pump = Pump { watches: self.clone(), hub: hub.clone(), group_id, progress_request: progress_request.clone() };
+        let watch = self.watch(&hub.range, &watcher);
+        let pump = tokio::spawn(pump.run(watch)).abort_handle();
+        let (next, is_synced) = (watcher.next, watcher.next == 0);
+        let group = Group { watchers: vec![watcher], next, created: false, is_synced, progress_request, pump };
+        state.groups.insert(group_id, group);
+    }
+
+    fn watch(&self, range: &WatchKey, watcher: &Watcher) -> Watch {
+        let client = self.client.with_token(range.token.clone());
+        let client = if range.leader_required { client.with_leader_required() } else { client };
+        let mut request = pb::WatchCreateRequest {
+            key: range.key.clone(),
+            range_end: range.end.clone(),
+            start_revision: watcher.next,
+            progress_notify: true,
+            prev_kv: range.prev_kv,
+            ..Default::default()
+        };
+        if let Some(namespace) = &self.namespace {
+            namespace.prefix_watch(&mut request);
+        }
+        client.watch(request)
+    }
+
+    /// Removes a watcher, and its group if that becomes empty.
+    pub fn remove(&self, range: &WatchKey, outbox: &Arc<Outbox>, id: i64) {
+        let Some(hub) = self.hubs.lock().get(range).cloned() else { return };
+        let mut state = hub.state.lock();
+        for group in state.groups.values_mut() {
+            group.watchers.retain(|watcher| !(watcher.id == id && Arc::ptr_eq(&watcher.outbox, outbox)));
+        }
+        state.groups.retain(|_, group| !group.watchers.is_empty());
+        drop(state);
+        self.remove_if_empty(&hub);
+    }
+
+    /// Sends a progress request on the watcher's upstream watch. The result is reported to its outbox.
+    pub fn request_progress(&self, range: &WatchKey, outbox: &Arc<Outbox>, id: i64) {
+        let Some(hub) = self.hubs.lock().get(range).cloned() else { return };
+        let state = hub.state.lock();
+        let is_target = |watcher: &Watcher| watcher.id == id && Arc::ptr_eq(&watcher.outbox, outbox);
+        if let Some(group) = state.groups.values().find(|group| group.watchers.iter().any(is_target)) {
+            group.progress_request.notify_one();
+        }
+    }
+
+    /// Returns the number of upstream watches saved by coalescing.
+    pub fn coalesced(&self) -> usize {
+        let hubs: Vec<Arc<Hub>> = self.hubs.lock().values().cloned().collect();
+        let shared = |hub: &Arc<Hub>| -> usize {
+            hub.state.lock().groups.values().map(|group| group.watchers.len().saturating_sub(1)).sum()
+        };
+        hubs.iter().map(shared).sum()
+    }
+
+    fn remove_if_empty(&self, hub: &Arc<Hub>) {
+        let mut hubs = self.hubs.lock();
+        let mut state = hub.state.lock();
+        if state.groups.is_empty() && !state.removed {
+            state.removed = true;
+            hubs.remove(&hub.range);
+        }
+    }
+
+    /// Delivers an upstream response to a group. Returns whether the group still exists.
+    fn deliver(self: &Arc<Self>, hub: &Arc<Hub>, group_id: u64, mut response: pb::WatchResponse) -> bool {
+        if let Some(namespace) = &self.namespace {
+            namespace.unprefix_watch(&mut response);
+        }
+        let mut state = hub.state.lock();
+        let Some(group) = state.groups.get_mut(&group_id) else { return false };
+        if response.canceled {
+            let watchers = std::mem::take(&mut group.watchers);
+            state.groups.remove(&group_id);
+            match <[Watcher; 1]>::try_from(watchers) {
+                Ok([only]) => only.cancel(&response),
+                // The cancellation may not apply to every watcher, so restart each with its own upstream watch.
+                Err(watchers) => watchers.into_iter().for_each(|watcher| self.start_group(hub, &mut state, watcher)),
+            }
+            return false;
+        }
+        let lagging = group.deliver(&response);
+        for watcher in lagging {
+            watcher.outbox.clone().add_victim(hub.range.clone(), watcher);
+        }
+        if group.watchers.is_empty() {
+            state.groups.remove(&group_id);
+            return false;
+        }
+        state.coalesce(group_id)
+    }
+
+    /// Handles the failure of a group's upstream watch. A sole watcher receives the error. Several watchers each retry in their own group.
+    fn fail(self: &Arc<Self>, hub: &Arc<Hub>, group_id: u64, error: Error) {
+        let mut state = hub.state.lock();
+        let Some(mut group) = state.groups.remove(&group_id) else { return };
+        let watchers = std::mem::take(&mut group.watchers);
+        match <[Watcher; 1]>::try_from(watchers) {
+            Ok([only]) => only.outbox.fail(error.into()),
+            Err(watchers) => watchers.into_iter().for_each(|watcher| self.start_group(hub, &mut state, watcher)),
+        }
+    }
+}
+
+impl State {
+    /// Merges a group into the largest synced group that it has caught up with. Returns whether the group still exists.
+    fn coalesce(&mut self, group_id: u64) -> bool {
+        let Some(group) = self.groups.get(&group_id).filter(|group| group.created) else { return true };
+        let next = group.next;
+        let fits = |(other, candidate): &(&u64, &Group)| {
+            **other != group_id && candidate.created && candidate.is_synced && candidate.next <= next
+        };
+        let best = self.groups.iter().filter(fits).max_by_key(|(_, candidate)| candidate.watchers.len());
+        let Some(best) = best.map(|(best, _)| *best) else { return true };
+        let watchers = self.groups.remove(&group_id).map(|mut group| std::mem::take(&mut group.watchers));
+        if let (Some(watchers), Some(group)) = (watchers, self.groups.get_mut(&best)) {
+            let progress_pending = watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
+            group.watchers.extend(watchers);
+            if progress_pending {
+                group.progress_request.notify_one();
+            }
+        }
+        false
+    }
+}
+
+impl Group {
+    /// Delivers the response to all watchers. Removes and returns those with a full outbox.
+    fn deliver(&mut self, response: &pb::WatchResponse) -> Vec<Watcher> {
+        let revision = response.header.as_ref().map_or(0, |header| header.revision);
+        let is_progress = !response.created && response.events.is_empty();
+        if response.created {
+            self.created = true;
+            self.next = if self.next == 0 { revision + 1 } else { self.next };
+        } else if is_progress {
+            self.is_synced = true;
+            self.next = self.next.max(revision + 1);
+        } else if let Some(last) = last_revision(&response.events) {
+            self.next = self.next.max(last + 1);
+            // The header holds the store's current revision, so the replay is complete when the events reach it.
+            self.is_synced |= last == revision;
+            crate::grpc_proxy::metrics::events_coalesced(self.watchers.len().saturating_sub(1));
+        }
+        let mut lagging = Vec::new();
+        self.watchers.retain_mut(|watcher| {
+            let result = watcher.deliver(response, revision, is_progress);
+            if let OfferResult::Full = result {
+                lagging.push(watcher.clone());
+            }
+            matches!(result, OfferResult::Queued)
+        });
+        // Request progress, because otherwise an idle watch never learns that it has no history left to replay.
+        let progress_pending = self.watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
+        if response.created && (!self.is_synced || progress_pending) {
+            self.progress_request.notify_one();
+        }
+        lagging
+    }
+}
+
+fn last_revision(events: &[Event]) -> Option<i64> {
+    events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision).max()
+}
+
+impl Watcher {
+    fn deliver(&mut self, response: &pb::WatchResponse, revision: i64, is_progress: bool) -> OfferResult {
+        if response.created {
+            return self.on_created(response, revision);
+        }
+        if is_progress {
+            return self.on_progress(response, revision);
+        }
+        let fresh = |event: &&Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision >= self.next);
+        let wanted = |event: &&Event| !self.filters.iter().any(|filter| is_filtered(*filter, event));
+        let events: Vec<Event> = response.events.iter().filter(fresh).filter(wanted).cloned().collect();
+        let next = last_revision(&response.events).map_or(0, |last| last + 1);
+        if !events.is_empty() {
+            let reply = pb::WatchResponse { header: response.header, watch_id: self.id, events, ..Default::default() };
+            let chunks = if self.takes_fragments { fragments(reply) } else { vec![reply] };
+            match self.outbox.offer_all(self.id, chunks) {
+                OfferResult::Queued => {}
+                refused => return refused,
+            }
+        }
+        self.next = self.next.max(next);
+        OfferResult::Queued
+    }
+
+    /// Handles a `created` response. A reopened upstream watch sends another one, but the client receives only the first.
+    fn on_created(&mut self, response: &pb::WatchResponse, revision: i64) -> OfferResult {
+        if self.created {
+            return OfferResult::Queued;
+        }
+        let reply =
+            pb::WatchResponse { header: response.header, watch_id: self.id, created: true, ..Default::default() };
+        let result = self.outbox.offer(reply);
+        if let OfferResult::Queued = result {
+            self.created = true;
+            self.next = if self.next == 0 { revision + 1 } else { self.next };
+        }
+        result
+    }
+
+    fn on_progress(&mut self, response: &pb::WatchResponse, revision: i64) -> OfferResult {
+        // As on a member, a watch on a future revision reports progress only once that revision is reached.
+        let is_early = self.next > revision + 1;
+        self.next = self.next.max(revision + 1);
+        // Forward only periodic notifications here. Requested progress is reported once for the whole stream.
+        if self.wants_progress && response.watch_id >= 0 {
+            let reply = pb::WatchResponse { header: response.header, watch_id: self.id, ..Default::default() };
+            match self.outbox.offer(reply) {
+                OfferResult::Queued => {}
+                refused => return refused,
+            }
+        }
+        if !is_early {
+            self.outbox.record_progress(self.id, response.header.as_ref());
+        }
+        OfferResult::Queued
+    }
+
+    /// Forwards an upstream cancellation to the client.
+    fn cancel(self, response: &pb::WatchResponse) {
+        let stale = [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
+        if let Some(error) = stale.iter().find(|error| self.created && response.cancel_reason.ends_with(error.message())) {
+            // The watch cannot be resumed with these credentials. End the stream as a member does, so that the client
+            // authenticates again.
+            return self.outbox.fail(tonic::Status::unavailable(error.message()));
+        }
+        let reply = pb::WatchResponse {
+            header: response.header,
+            // As in Go etcd, a watch that was never created has no valid ID.
+            watch_id: if self.created { self.id } else { response.watch_id.min(self.id) },
+            created: response.created && !self.created,
+            canceled: true,
+            compact_revision: response.compact_revision,
+            cancel_reason: response.cancel_reason.clone(),
+            ..Default::default()
+        };
+        self.outbox.end_with(self.id, reply);
+    }
+}
+
+/// Splits a response into fragments of at most [`FRAGMENT_BYTES`], each with at least one event (etcd `sendFragments`).
+fn fragments(mut response: pb::WatchResponse) -> Vec<pb::WatchResponse> {
+    if response.encoded_len() < FRAGMENT_BYTES || response.events.len() < 2 {
+        return vec![response];
+    }
+    let mut events = std::mem::take(&mut response.events).into_iter().peekable();
+    let mut chunks = Vec::new();
+    while events.peek().is_some() {
+        let mut chunk = pb::WatchResponse { fragment: true, ..response.clone() };
+        let mut size = chunk.encoded_len();
+        while let Some(event) = events.next_if(|event| {
+            // Include the protobuf tag and length prefix.
+            let length = event.encoded_len();
+            size += 1 + prost::length_delimiter_len(length) + length;
+            chunk.events.is_empty() || size < FRAGMENT_BYTES
+        }) {
+            chunk.events.push(event);
+        }
+        chunk.fragment = events.peek().is_some();
+        chunks.push(chunk);
+    }
+    chunks
+}
+
+fn is_filtered(filter: i32, event: &Event) -> bool {
+    use pb::watch_create_request::FilterType;
+    match FilterType::try_from(filter) {
+        Ok(FilterType::Noput) => event.r#type() == EventType::Put,
+        Ok(FilterType::Nodelete) => event.r#type() == EventType::Delete,
+        Err(_) => false,
+    }
+}
+
+/// The task that forwards upstream watch responses to a group while it has watchers.
+struct Pump {
+    watches: Arc<WatchProxy>,
+    hub: Arc<Hub>,
+    group_id: u64,
+    progress_request: Arc<Notify>,
+}
+
+impl Pump {
+    async fn run(self, mut watch: Watch) {
+        loop {
+            let response = tokio::select! {
+                response = watch.next() => response,
+                () = self.progress_request.notified() => {
+                    watch.request_progress().await;
+                    continue;
+                }
+            };
+            let keep_running = match response {
+                Ok(Some(response)) => self.watches.deliver(&self.hub, self.group_id, response),
+                // The upstream watch was already canceled.
+                Ok(None) => false,
+                Err(error) => {
+                    self.watches.fail(&self.hub, self.group_id, error);
+                    false
+                }
+            };
+            if !keep_running {
+                break;
+            }
+        }
+        self.watches.remove_if_empty(&self.hub);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::pb::mvccpb::KeyValue;
+
+    fn event(size: usize) -> Event {
+        let kv = KeyValue { key: "k".into(), value: vec![0; size].into(), ..Default::default() };
+        Event { kv: Some(kv), ..Default::default() }
+    }
+
+    #[test]
+    fn fragmentation_preserves_all_events() {
+        for sizes in [vec![10, 10], vec![3 << 20], vec![1 << 20; 5], vec![3 << 20, 10, 3 << 20, 1 << 20, 1 << 20]] {
+            let events: Vec<Event> = sizes.iter().map(|size| event(*size)).collect();
+            let whole = pb::WatchResponse { watch_id: 7, events: events.clone(), ..Default::default() };
+            let chunks = fragments(whole);
+            let last = chunks.len() - 1;
+            for (n, chunk) in chunks.iter().enumerate() {
+                assert_eq!((chunk.watch_id, chunk.fragment), (7, n < last));
+                assert!(chunk.events.len() == 1 || chunk.encoded_len() < FRAGMENT_BYTES, "{sizes:?}");
+            }
+            let all: Vec<Event> = chunks.into_iter().flat_map(|chunk| chunk.events).collect();
+            assert_eq!(all, events);
+        }
+        assert_eq!(fragments(pb::WatchResponse { events: vec![event(1 << 20); 5], ..Default::default() }).len(), 5);
+    }
+}

@@ -1,0 +1,432 @@
+//! One client's watch stream on the gRPC proxy: its watch IDs and the outbox that its watchers share.
+
+use super::hub::{WatchKey, Watcher, WatchProxy};
+use api::pb::etcdserverpb as pb;
+use parking_lot::Mutex;
+use pb::watch_request::RequestUnion;
+use prost::Message as _;
+use std::collections::{HashMap, HashSet};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+use tokio::sync::{Notify, mpsc};
+use tokio_stream::{Stream, StreamExt as _};
+use tonic::Status;
+
+/// Maximum number of responses queued for a client, as in Go etcd. A watcher that finds the outbox full leaves its group.
+const RESPONSES_MAX: usize = 1024;
+/// Maximum total size in bytes of the responses queued for a client.
+const BYTES_MAX: usize = 16 << 20;
+/// Maximum number of server-canceled watch IDs that a stream keeps reserved.
+const ENDED_MAX: usize = 4096;
+/// The watch ID of responses to a failed create request and of stream-wide responses (clientv3 `InvalidWatchID`).
+const INVALID_WATCH_ID: i64 = -1;
+
+/// The queue of responses for one client, and the state of its watchers.
+#[derive(Debug)]
+pub struct Outbox {
+    watches: Arc<WatchProxy>,
+    out: mpsc::Sender<Result<pb::WatchResponse, Status>>,
+    bytes: AtomicUsize,
+    /// Notified whenever a response is dequeued.
+    dequeued: Notify,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    watchers: HashMap<i64, WatchKey>,
+    next_id: i64,
+    /// Watchers that the cluster canceled. Their IDs stay reserved until the client cancels them too.
+    ended: HashSet<i64>,
+    /// Watchers that found the outbox full. They restart once it has drained.
+    victims: Vec<(WatchKey, Watcher)>,
+    /// Whether a task is already waiting for the outbox to drain.
+    is_waiting: bool,
+    /// Cancel responses that did not fit in the outbox.
+    pending_cancels: Vec<pb::WatchResponse>,
+    /// The error that closes the stream, if it did not fit in the outbox.
+    failure: Option<Status>,
+    progress: Option<Progress>,
+    /// The response header with the highest revision sent so far.
+    header: Option<pb::ResponseHeader>,
+}
+
+/// A pending watch progress request.
+#[derive(Debug)]
+struct Progress {
+    waiting: HashSet<i64>,
+    /// Lowest revision reported so far. Every watcher that has reported has received all events up to it.
+    floor: i64,
+}
+
+/// The result of queuing a response in the outbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OfferResult {
+    Queued,
+    Full,
+    /// The client has disconnected, or the watcher was canceled.
+    Closed,
+}
+
+impl Outbox {
+    /// Returns whether the stream has an active watcher with this ID.
+    pub fn contains(&self, id: i64) -> bool {
+        self.inner.lock().watchers.contains_key(&id)
+    }
+
+    /// Queues a watcher's response if the outbox has capacity.
+    pub fn offer(&self, response: pb::WatchResponse) -> OfferResult {
+        self.offer_all(response.watch_id, vec![response])
+    }
+
+    /// Queues all fragments of a watcher's response, or none of them.
+    pub fn offer_all(&self, id: i64, fragments: Vec<pb::WatchResponse>) -> OfferResult {
+        let mut inner = self.inner.lock();
+        if !inner.watchers.contains_key(&id) {
+            return OfferResult::Closed;
+        }
+        // An empty outbox accepts a response of any size.
+        if self.out.capacity() < fragments.len() && self.out.capacity() < RESPONSES_MAX {
+            return OfferResult::Full;
+        }
+        for (n, fragment) in fragments.into_iter().enumerate() {
+            match self.push(&mut inner, fragment, n == 0) {
+                OfferResult::Queued => {}
+                refused => return refused,
+            }
+        }
+        OfferResult::Queued
+    }
+
+    /// Queues one response. The byte limit applies only if `is_bounded` is set.
+    fn push(&self, inner: &mut Inner, response: pb::WatchResponse, is_bounded: bool) -> OfferResult {
+        let size = response.encoded_len();
+        let queued = self.bytes.load(Ordering::Relaxed);
+        if is_bounded && queued > 0 && queued + size > BYTES_MAX {
+            return OfferResult::Full;
+        }
+        let header = response.header;
+        self.bytes.fetch_add(size, Ordering::Relaxed);
+        match self.out.try_send(Ok(response)) {
+            Ok(()) => {
+                // Keep the highest revision, because a response for a compacted watch has none in its header.
+                let newest = |known: &pb::ResponseHeader| header.as_ref().is_none_or(|h| h.revision < known.revision);
+                if !inner.header.as_ref().is_some_and(newest) {
+                    inner.header = header;
+                }
+                OfferResult::Queued
+            }
+            Err(refused) => {
+                self.bytes.fetch_sub(size, Ordering::Relaxed);
+                match refused {
+                    mpsc::error::TrySendError::Full(_) => OfferResult::Full,
+                    mpsc::error::TrySendError::Closed(_) => OfferResult::Closed,
+                }
+            }
+        }
+    }
+
+    /// Parks a watcher that found the outbox full, to restart it once the outbox drains.
+    pub fn add_victim(self: &Arc<Self>, range: WatchKey, watcher: Watcher) {
+        let mut inner = self.inner.lock();
+        if inner.watchers.contains_key(&watcher.id) {
+            inner.victims.push((range, watcher));
+            self.schedule_resume(&mut inner);
+        }
+    }
+
+    fn schedule_resume(self: &Arc<Self>, inner: &mut Inner) {
+        if !std::mem::replace(&mut inner.is_waiting, true) {
+            tokio::spawn(self.clone().resume());
+        }
+    }
+
+    /// Removes a watcher and queues its final response.
+    pub fn end_with(self: &Arc<Self>, id: i64, response: pb::WatchResponse) {
+        let mut inner = self.inner.lock();
+        if inner.watchers.remove(&id).is_none() {
+            return;
+        }
+        if response.watch_id == id && inner.ended.len() < ENDED_MAX {
+            inner.ended.insert(id);
+        }
+        self.push_or_defer(&mut inner, response);
+        self.advance_progress(&mut inner, id, None);
+    }
+
+    /// Queues a response that must not be dropped, deferring it if the outbox is full.
+    fn push_or_defer(self: &Arc<Self>, inner: &mut Inner, response: pb::WatchResponse) {
+        if !inner.pending_cancels.is_empty() || self.push(inner, response.clone(), true) == OfferResult::Full {
+            inner.pending_cancels.push(response);
+            self.schedule_resume(inner);
+        }
+    }
+
+    /// Closes the stream with an error.
+    pub fn fail(self: &Arc<Self>, status: Status) {
+        if let Err(mpsc::error::TrySendError::Full(Err(status))) = self.out.try_send(Err(status)) {
+            let mut inner = self.inner.lock();
+            inner.failure = Some(status);
+            self.schedule_resume(&mut inner);
+        }
+    }
+
+    /// Returns whether a pending progress request is waiting for this watcher.
+    pub fn awaits_progress_of(&self, id: i64) -> bool {
+        self.inner.lock().progress.as_ref().is_some_and(|progress| progress.waiting.contains(&id))
+    }
+
+    /// Records that a watcher has received all events up to the header's revision.
+    pub fn record_progress(&self, id: i64, header: Option<&pb::ResponseHeader>) {
+        self.advance_progress(&mut self.inner.lock(), id, header);
+    }
+
+    fn advance_progress(&self, inner: &mut Inner, id: i64, header: Option<&pb::ResponseHeader>) {
+        let Some(progress) = &mut inner.progress else { return };
+        if !progress.waiting.remove(&id) {
+            return;
+        }
+        if let Some(header) = header {
+            progress.floor = progress.floor.min(header.revision);
+        }
+        if !progress.waiting.is_empty() {
+            return;
+        }
+        let floor = progress.floor;
+        inner.progress = None;
+        let header = header.copied().or(inner.header);
+        if let Some(header) = header.filter(|_| floor < i64::MAX) {
+            let header = pb::ResponseHeader { revision: floor, ..header };
+            // The notification is dropped if the outbox is full. The client can request progress again.
+            let response = pb::WatchResponse { header: Some(header), watch_id: INVALID_WATCH_ID, ..Default::default() };
+            self.push(inner, response, true);
+        }
+    }
+
+    /// Returns whether the outbox is at most half full, by both count and bytes.
+    fn has_capacity(&self) -> bool {
+        self.out.capacity() >= RESPONSES_MAX / 2 && self.bytes.load(Ordering::Relaxed) <= BYTES_MAX / 2
+    }
+
+    /// Waits until the outbox drains or closes, then sends deferred responses and restarts the parked watchers.
+    async fn resume(self: Arc<Self>) {
+        loop {
+            let mut dequeued = std::pin::pin!(self.dequeued.notified());
+            dequeued.as_mut().enable();
+            if self.has_capacity() || self.out.is_closed() {
+                break;
+            }
+            dequeued.await;
+        }
+        let mut inner = self.inner.lock();
+        inner.is_waiting = false;
+        let pending_cancels = std::mem::take(&mut inner.pending_cancels);
+        pending_cancels.into_iter().for_each(|response| self.push_or_defer(&mut inner, response));
+        let (failure, victims) = (inner.failure.take(), std::mem::take(&mut inner.victims));
+        drop(inner);
+        if let Some(status) = failure {
+            self.fail(status);
+        }
+        victims.into_iter().for_each(|(range, watcher)| self.watches.add(&range, watcher));
+    }
+}
+
+/// The auth token and leader requirement of a client's watch stream.
+#[derive(Clone, Debug)]
+pub struct WatchOptions {
+    pub token: Option<String>,
+    pub leader_required: bool,
+}
+
+/// Spawns a task that handles a watch stream's requests, and returns the response stream.
+pub fn serve(
+    watches: &Arc<WatchProxy>,
+    options: WatchOptions,
+    account: grpc::Account,
+    requests: tonic::Streaming<pb::WatchRequest>,
+) -> Responses {
+    let (out, responses) = mpsc::channel(RESPONSES_MAX);
+    let outbox = Outbox {
+        watches: watches.clone(),
+        out,
+        bytes: AtomicUsize::new(0),
+        dequeued: Notify::new(),
+        inner: Mutex::default(),
+    };
+    let outbox = Arc::new(outbox);
+    let handler = RequestHandler { outbox: outbox.clone(), options, account };
+    let request_task = tokio::spawn(handler.run(requests)).abort_handle();
+    Responses { responses, outbox, request_task }
+}
+
+/// Handles the requests of one watch stream.
+struct RequestHandler {
+    outbox: Arc<Outbox>,
+    options: WatchOptions,
+    account: grpc::Account,
+}
+
+impl RequestHandler {
+    async fn run(self, mut requests: tonic::Streaming<pb::WatchRequest>) {
+        loop {
+            let request = match requests.next().await {
+                Some(Ok(request)) => request,
+                Some(Err(status)) => return self.outbox.fail(status),
+                // The client half-closed the stream. Its watchers keep running, as they do on a member.
+                None => return,
+            };
+            match request.request_union {
+                Some(RequestUnion::CreateRequest(request)) => {
+                    // The watcher keeps the token, and the proxy may open a stream of its own with the same keys and token.
+                    let token = self.options.token.as_ref().map_or(0, String::len);
+                    match self.account.charge(3 * (grpc::watcher_footprint(&request) + token)) {
+                        Ok(charge) => self.create(request, charge).await,
+                        Err(status) => return self.outbox.fail(status),
+                    }
+                }
+                Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id).await,
+                Some(RequestUnion::ProgressRequest(_)) => self.progress(),
+                // Ignore empty requests, as a member does.
+                None => {}
+            }
+        }
+    }
+
+    /// Queues a response, waiting for capacity. This applies backpressure to a client that does not read.
+    async fn reply(&self, response: pb::WatchResponse) {
+        self.outbox.bytes.fetch_add(response.encoded_len(), Ordering::Relaxed);
+        // Sending fails only if the client has disconnected.
+        drop(self.outbox.out.send(Ok(response)).await);
+    }
+
+    async fn reject_create(&self, reason: &str) {
+        let header = self.outbox.inner.lock().header.unwrap_or_default();
+        let response = pb::WatchResponse {
+            header: Some(header),
+            watch_id: INVALID_WATCH_ID,
+            created: true,
+            canceled: true,
+            cancel_reason: reason.to_owned(),
+            ..Default::default()
+        };
+        self.reply(response).await;
+    }
+
+    async fn create(&self, request: pb::WatchCreateRequest, charge: grpc::Charge) {
+        let range = range_of(&request, &self.options);
+        let Some(id) = self.outbox.inner.lock().register(request.watch_id, &range) else {
+            return self.reject_create("mvcc: duplicate watch ID provided on the WatchStream").await;
+        };
+        let watcher = Watcher {
+            outbox: self.outbox.clone(),
+            id,
+            next: request.start_revision,
+            created: false,
+            wants_progress: request.progress_notify,
+            takes_fragments: request.fragment,
+            filters: request.filters,
+            _charge: Arc::new(charge),
+        };
+        self.outbox.watches.add(&range, watcher);
+    }
+
+    async fn cancel(&self, id: i64) {
+        let (range, was_ended, header) = {
+            let mut inner = self.outbox.inner.lock();
+            let (range, was_ended) = (inner.watchers.remove(&id), inner.ended.remove(&id));
+            inner.victims.retain(|(_, watcher)| watcher.id != id);
+            self.outbox.advance_progress(&mut inner, id, None);
+            (range, was_ended, inner.header)
+        };
+        match range {
+            Some(range) => self.outbox.watches.remove(&range, &self.outbox, id),
+            None if was_ended => {}
+            None => return,
+        }
+        let header = Some(header.unwrap_or_default());
+        self.reply(pb::WatchResponse { header, watch_id: id, canceled: true, ..Default::default() }).await;
+    }
+
+    /// Requests progress for every watcher of the stream. The response carries the revision of the slowest one.
+    fn progress(&self) {
+        let watchers = {
+            let mut inner = self.outbox.inner.lock();
+            let waiting: HashSet<i64> = inner.watchers.keys().copied().collect();
+            inner.progress = (!waiting.is_empty()).then_some(Progress { waiting, floor: i64::MAX });
+            inner.watchers.clone()
+        };
+        for (id, range) in watchers {
+            self.outbox.watches.request_progress(&range, &self.outbox, id);
+        }
+    }
+}
+
+fn range_of(request: &pb::WatchCreateRequest, options: &WatchOptions) -> WatchKey {
+    let WatchOptions { token, leader_required } = options.clone();
+    WatchKey { key: request.key.clone(), end: request.range_end.clone(), prev_kv: request.prev_kv, leader_required, token }
+}
+
+impl Inner {
+    fn is_taken(&self, id: i64) -> bool {
+        self.watchers.contains_key(&id) || self.ended.contains(&id)
+    }
+
+    /// Registers a watcher under the requested ID, or the next free ID if that is 0. Returns `None` if the ID is in use.
+    fn register(&mut self, requested: i64, range: &WatchKey) -> Option<i64> {
+        let id = match requested {
+            0 => {
+                while self.is_taken(self.next_id) {
+                    self.next_id += 1;
+                }
+                self.next_id += 1;
+                self.next_id - 1
+            }
+            requested if self.is_taken(requested) => return None,
+            requested => requested,
+        };
+        self.watchers.insert(id, range.clone());
+        Some(id)
+    }
+}
+
+/// The response side of a watch stream. Dropping it cancels all of the stream's watchers.
+#[derive(Debug)]
+pub struct Responses {
+    responses: mpsc::Receiver<Result<pb::WatchResponse, Status>>,
+    outbox: Arc<Outbox>,
+    request_task: tokio::task::AbortHandle,
+}
+
+impl Stream for Responses {
+    type Item = Result<pb::WatchResponse, Status>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        let dequeued = this.responses.poll_recv(cx);
+        if let Poll::Ready(Some(response)) = &dequeued {
+            if let Ok(response) = response {
+                this.outbox.bytes.fetch_sub(response.encoded_len(), Ordering::Relaxed);
+            }
+            this.outbox.dequeued.notify_waiters();
+        }
+        dequeued
+    }
+}
+
+impl Drop for Responses {
+    fn drop(&mut self) {
+        self.request_task.abort();
+        self.responses.close();
+        self.outbox.dequeued.notify_waiters();
+        let watchers = {
+            let mut inner = self.outbox.inner.lock();
+            inner.victims.clear();
+            std::mem::take(&mut inner.watchers)
+        };
+        for (id, range) in watchers {
+            self.outbox.watches.remove(&range, &self.outbox, id);
+        }
+    }
+}

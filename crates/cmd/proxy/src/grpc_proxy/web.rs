@@ -1,0 +1,177 @@
+//! The gRPC proxy's HTTP endpoints: the cluster's metrics and health, and the proxy's own under `/proxy/`.
+
+use api::pb::etcdserverpb as pb;
+use bytes::Bytes;
+use client::{Address, Client, TlsMode};
+use http::header::{ALLOW, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http_body::Body as _;
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use std::pin::Pin;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tonic::body::Body;
+
+/// Timeout of the read in a health check (etcd `checkHealth`).
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for creating the watch in a health check (etcd `checkProxyHealth`).
+const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for fetching a member's metrics.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum size in bytes of a member's metrics response. A typical one is about 100 KiB.
+const METRICS_MAX: usize = 32 << 20;
+/// The key that health checks read and watch.
+const KEY: &[u8] = b"a";
+
+/// Serves the proxy's non-gRPC HTTP requests.
+#[derive(Debug)]
+pub struct HttpService {
+    /// Client for the upstream cluster.
+    pub cluster: Client,
+    /// Client for this proxy's own advertised address, or `None` if it has none.
+    pub self_client: Option<Client>,
+    /// The member whose metrics `/metrics` returns.
+    pub endpoint: String,
+    /// TLS client for fetching the member's metrics.
+    pub secure: Option<tls::Client>,
+    pub profiles: bool,
+}
+
+impl HttpService {
+    pub async fn handle(&self, request: Request<Incoming>) -> Response<Body> {
+        let is_get = request.method() == Method::GET;
+        match request.uri().path() {
+            "/metrics" => self.metrics().await,
+            "/proxy/metrics" => grpc::metrics::scrape_proxy(request.headers()).map(Body::new),
+            "/health" | "/proxy/health" if !is_get => {
+                let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+                response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+                response
+            }
+            "/health" => health(check_health(&self.cluster).await),
+            "/proxy/health" => health(self.check_proxy_health().await),
+            _ if self.profiles => match grpc::profiles(request).await {
+                Some(response) => response.map(Body::new),
+                None => error(StatusCode::NOT_FOUND, "404 page not found"),
+            },
+            _ => error(StatusCode::NOT_FOUND, "404 page not found"),
+        }
+    }
+
+    async fn check_proxy_health(&self) -> Option<String> {
+        let Some(self_client) = &self.self_client else { return Some("no connection to proxy".into()) };
+        if let Some(reason) = check_health(self_client).await {
+            return Some(reason);
+        }
+        let request = pb::WatchCreateRequest { key: Bytes::from_static(KEY), ..Default::default() };
+        let mut watch = self_client.watch(request);
+        match tokio::time::timeout(WATCH_TIMEOUT, watch.next()).await {
+            Ok(_) => None,
+            Err(_) => Some("WATCH TIMEOUT".into()),
+        }
+    }
+
+    async fn metrics(&self) -> Response<Body> {
+        match tokio::time::timeout(METRICS_TIMEOUT, self.fetch_metrics()).await {
+            Ok(Ok(page)) => text_response(StatusCode::OK, "text/plain; version=0.0.4", page),
+            Ok(Err(reason)) => {
+                tracing::warn!(endpoint = self.endpoint, error = reason, "failed to get a member's metrics");
+                error(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error")
+            }
+            Err(_) => error(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error"),
+        }
+    }
+
+    async fn fetch_metrics(&self) -> Result<Vec<u8>, String> {
+        let address = Address::parse(&self.endpoint);
+        let authority = address.authority();
+        let stream = client::connect_tcp(authority).await.map_err(|e| gocompat::format_os_error(&e))?;
+        let is_secure = TlsMode::of(&self.endpoint) != TlsMode::Plain;
+        match self.secure.as_ref().filter(|_| is_secure) {
+            Some(secure) => get(secure.connect(address.server_name(), stream).await?, authority).await,
+            None => get(stream, authority).await,
+        }
+    }
+}
+
+/// Sends `GET /metrics` on a dedicated connection and returns the body.
+async fn get<S>(stream: S, host: &str) -> Result<Vec<u8>, String>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let to_string = |e: hyper::Error| e.to_string();
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(to_string)?;
+    // The connection task exits once the response is complete and the sender is dropped.
+    tokio::spawn(connection);
+    let request = Request::get("/metrics").header(http::header::HOST, host).body(Body::empty());
+    let response = sender.send_request(request.map_err(|e| e.to_string())?).await.map_err(to_string)?;
+    let mut body = response.into_body();
+    let mut page = Vec::new();
+    while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+        if let Ok(data) = frame.map_err(to_string)?.into_data() {
+            page.extend_from_slice(&data);
+        }
+        if page.len() > METRICS_MAX {
+            return Err(format!("metrics response exceeds {METRICS_MAX} bytes"));
+        }
+    }
+    Ok(page)
+}
+
+/// Reads a key and returns the reason if that fails. An auth error counts as healthy, because the cluster responded.
+async fn check_health(client: &Client) -> Option<String> {
+    let request = pb::RangeRequest { key: Bytes::from_static(KEY), ..Default::default() };
+    match client.with_timeout(READ_TIMEOUT).range(request).await {
+        Ok(_) => None,
+        Err(e) if e.is(&api::Error::PermissionDenied) || e.is(&api::Error::UserEmpty) => None,
+        Err(e) => Some(format!("GET ERROR:{e}")),
+    }
+}
+
+fn health(reason: Option<String>) -> Response<Body> {
+    match reason {
+        None => text_response(StatusCode::OK, "text/plain; charset=utf-8", r#"{"health":"true","reason":""}"#),
+        Some(reason) => {
+            let reason = gocompat::json_string(&reason);
+            error(StatusCode::SERVICE_UNAVAILABLE, &format!(r#"{{"health":"false","reason":{reason}}}"#))
+        }
+    }
+}
+
+/// Builds a plain-text error response like Go's `http.Error`.
+fn error(code: StatusCode, text: &str) -> Response<Body> {
+    let mut response = text_response(code, "text/plain; charset=utf-8", format!("{text}\n"));
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+fn text_response(code: StatusCode, content_type: &'static str, text: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::new(FullBody(Some(text.into()))));
+    *response.status_mut() = code;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// An HTTP body that consists of one in-memory chunk.
+struct FullBody(Option<Bytes>);
+
+impl http_body::Body for FullBody {
+    type Data = Bytes;
+    type Error = std::convert::Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut std::task::Context<'_>,
+    ) -> std::task::Poll<Option<Result<http_body::Frame<Bytes>, Self::Error>>> {
+        std::task::Poll::Ready(self.0.take().map(|text| Ok(http_body::Frame::data(text))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_none()
+    }
+
+    fn size_hint(&self) -> http_body::SizeHint {
+        http_body::SizeHint::with_exact(self.0.as_ref().map_or(0, Bytes::len) as u64)
+    }
+}

@@ -1,0 +1,325 @@
+//! Log lines for the events that operators search for and alert on.
+//!
+//! Messages, levels and field names are those of Go etcd, because log pipelines and etcd's own tests match on them. The
+//! logger turns the underscores of field names into hyphens. Nothing that the member decides depends on this module.
+
+use super::{Member, Output, request_timeout_ms};
+use crate::Policy;
+use api::raft::SnapshotMetadata;
+use api::version::Version;
+use std::path::Path;
+use std::time::Duration;
+use store::Store;
+use tracing::{error, info, warn};
+
+/// Start times and previous states that later log lines refer to. Times are milliseconds of the driver's clock.
+#[derive(Debug, Default)]
+pub struct EventLog {
+    auto_compaction_ms: u64,
+    /// Start time and initial size of the running defragmentation.
+    defragment: Option<(u64, BackendSize)>,
+    /// When to warn next that this member's attributes are still unpublished.
+    publish_warning_ms: Option<u64>,
+    disk_full: bool,
+}
+
+/// Size of the backend file and of its pages in use, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BackendSize {
+    total: i64,
+    in_use: i64,
+}
+
+impl BackendSize {
+    pub fn of(store: &Store) -> BackendSize {
+        BackendSize { total: store.size(), in_use: store.size_in_use() }
+    }
+}
+
+/// Formats a member or cluster ID as etcd does.
+pub(super) fn hex(id: u64) -> String {
+    format!("{id:x}")
+}
+
+/// Formats a byte count in human-readable form, such as `2.1 GB`.
+pub(super) fn size_text(bytes: i64) -> String {
+    gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0))
+}
+
+/// Formats milliseconds as a Go duration, such as `1.5s`.
+pub(super) fn duration_text(ms: u64) -> String {
+    gocompat::format_duration(Duration::from_millis(ms))
+}
+
+/// Formats a version without its patch level, such as `3.7`.
+pub(super) fn minor_text(version: Version) -> String {
+    format!("{}.{}", version.major, version.minor)
+}
+
+pub(super) fn defragmenting(path: &Path, size: BackendSize) {
+    info!(
+        path = %path.display(),
+        current_db_size_bytes = size.total,
+        current_db_size = size_text(size.total),
+        current_db_size_in_use_bytes = size.in_use,
+        current_db_size_in_use = size_text(size.in_use),
+        "defragmenting"
+    );
+}
+
+/// Logs a finished defragmentation. `took_ms` is `None` during startup, when the member has no clock yet.
+pub(super) fn defragmented(path: &Path, before: BackendSize, size: BackendSize, took_ms: Option<u64>) {
+    info!(
+        path = %path.display(),
+        current_db_size_bytes_diff = size.total - before.total,
+        current_db_size_bytes = size.total,
+        current_db_size = size_text(size.total),
+        current_db_size_in_use_bytes_diff = size.in_use - before.in_use,
+        current_db_size_in_use_bytes = size.in_use,
+        current_db_size_in_use = size_text(size.in_use),
+        took = took_ms.map(duration_text),
+        "finished defragmenting directory"
+    );
+}
+
+/// Logs the state that an existing member found in its backend.
+pub(super) fn recovered(store: &Store, member_id: u64, cluster_id: u64) {
+    let size = BackendSize::of(store);
+    info!(index = store.consistent_index(), "restore consistentIndex");
+    info!(
+        backend_size_bytes = size.total,
+        backend_size = size_text(size.total),
+        backend_size_in_use_bytes = size.in_use,
+        backend_size_in_use = size_text(size.in_use),
+        "recovered v3 backend"
+    );
+    for member in store.members() {
+        info!(
+            cluster_id = hex(cluster_id),
+            local_member_id = hex(member_id),
+            recovered_remote_peer_id = hex(member.id),
+            recovered_remote_peer_urls = ?member.peer_ur_ls,
+            recovered_remote_peer_is_learner = member.is_learner,
+            "recovered/added member from store"
+        );
+    }
+    if let Some(version) = store.cluster_version().and_then(Version::parse) {
+        info!(cluster_version = minor_text(version), "enabled capabilities for version");
+        info!(cluster_version = minor_text(version), "set cluster version from store");
+    }
+    let revision = store.compact_revision();
+    if store.compaction_phase().is_some() {
+        info!(scheduled_compact_revision = revision, "resume scheduled compaction");
+    } else if revision >= 0 {
+        info!(
+            meta_bucket_name_key = "finishedCompactRev",
+            restored_compact_revision = revision,
+            "restored last compact revision"
+        );
+    }
+}
+
+impl<T> Member<T> {
+    /// Logs conditions that are detected by polling. Called once per tick.
+    pub(super) fn tick_events(&mut self) {
+        let timeout_ms = request_timeout_ms(&self.config);
+        let due_ms = *self.events.publish_warning_ms.get_or_insert(self.now_ms + timeout_ms);
+        if !self.versions.published && self.now_ms >= due_ms {
+            self.events.publish_warning_ms = Some(self.now_ms + timeout_ms);
+            let error = if self.raft.leader() == 0 { api::Error::NoLeader } else { api::Error::Timeout };
+            warn!(
+                local_member_id = hex(self.member_id),
+                local_member_attributes = self.attributes_text(),
+                publish_timeout = duration_text(timeout_ms),
+                %error,
+                "failed to publish local member to cluster through raft"
+            );
+        }
+        let disk_full = !self.has_space();
+        if std::mem::replace(&mut self.events.disk_full, disk_full) != disk_full {
+            let (wal_dir, path) = (self.files.layout.wal.display(), self.files.layout.db.display());
+            match disk_full {
+                true => warn!(%wal_dir, %path, "disk is full; rejecting writes that add data until space is freed"),
+                false => info!(%wal_dir, %path, "disk has free space again; accepting writes"),
+            }
+        }
+    }
+
+    /// Forwards the consensus module's own log lines at their level.
+    pub(super) fn log_raft(&mut self) {
+        for line in self.raft.take_logs() {
+            // Asynchronous storage writes acknowledge some entries twice. That is routine, and Go etcd, which writes
+            // synchronously, never logs it.
+            if !(line.text.starts_with("entry at ") && line.text.ends_with("; ignoring")) {
+                self.out.push(Output::RaftLog(line));
+            }
+        }
+    }
+
+    fn attributes_text(&self) -> String {
+        format!("{{Name:{} ClientURLs:[{}]}}", self.config.name, self.config.client_urls.join(" "))
+    }
+
+    pub(super) fn log_published(&self) {
+        info!(
+            local_member_id = hex(self.member_id),
+            local_member_attributes = self.attributes_text(),
+            cluster_id = hex(self.cluster_id),
+            publish_timeout = duration_text(request_timeout_ms(&self.config)),
+            "published local member to cluster through raft"
+        );
+    }
+
+    /// Logs that a request exceeded the quota, unless NOSPACE is already active: clients keep retrying under the alarm.
+    pub(super) fn log_quota_exceeded(&self) {
+        if !self.store.has_alarm(api::pb::etcdserverpb::AlarmType::Nospace) {
+            warn!(
+                quota_size_bytes = self.config.quota_bytes,
+                quota_size = size_text(self.config.quota_bytes),
+                current_db_size_bytes = self.store.size(),
+                current_db_size_in_use_bytes = self.store.size_in_use(),
+                error = "etcdserver: no space",
+                "message exceeded backend quota; raising alarm"
+            );
+        }
+    }
+
+    pub(super) fn log_defragment_started(&mut self) {
+        let size = BackendSize::of(&self.store);
+        self.events.defragment = Some((self.now_ms, size));
+        defragmenting(&self.files.layout.db, size);
+    }
+
+    pub(super) fn log_defragment_finished(&mut self) {
+        if let Some((started_ms, before)) = self.events.defragment.take() {
+            defragmented(&self.files.layout.db, before, BackendSize::of(&self.store), Some(self.now_ms - started_ms));
+        }
+    }
+
+    pub(super) fn log_snapshot_triggered(&self) {
+        info!(
+            local_member_id = hex(self.member_id),
+            local_member_applied_index = self.applied.index(),
+            local_member_snapshot_index = self.flush.snapshot_index,
+            local_member_snapshot_count = self.config.snapshot_count,
+            snapshot_forced = self.flush.force_snapshot,
+            "triggering snapshot"
+        );
+    }
+
+    /// Logs a step in installing the leader's database snapshot. Call before the snapshot replaces the applied state.
+    pub(super) fn log_incoming_snapshot(&self, snapshot: &SnapshotMetadata, message: &str) {
+        info!(
+            current_snapshot_index = self.flush.snapshot_index,
+            current_applied_index = self.applied.index(),
+            incoming_leader_snapshot_index = snapshot.index,
+            incoming_leader_snapshot_term = snapshot.term,
+            "{message}"
+        );
+    }
+
+    pub(super) fn log_auto_compaction_started(&mut self, revision: i64) {
+        self.events.auto_compaction_ms = self.now_ms;
+        let (mode, compact_period, revision_compaction_retention) = self.auto_compaction_fields();
+        info!(revision, compact_period, revision_compaction_retention, "starting auto {mode} compaction");
+    }
+
+    pub(super) fn log_auto_compaction_ended(&self, revision: i64, failure: Option<&api::Error>) {
+        let (mode, compact_period, revision_compaction_retention) = self.auto_compaction_fields();
+        let took = duration_text(self.now_ms - self.events.auto_compaction_ms);
+        match failure {
+            None => {
+                info!(revision, compact_period, revision_compaction_retention, took, "completed auto {mode} compaction")
+            }
+            Some(error) => {
+                warn!(revision, compact_period, revision_compaction_retention, %error, "failed auto {mode} compaction");
+            }
+        }
+    }
+
+    /// Returns the name of the auto-compaction mode, and its period or revision retention.
+    fn auto_compaction_fields(&self) -> (&'static str, Option<String>, Option<i64>) {
+        match self.config.auto_compaction {
+            Some(Policy::Revision { retention }) => ("revision", None, Some(retention)),
+            Some(Policy::Periodic { period_ms }) => ("periodic", Some(duration_text(period_ms)), None),
+            None => ("periodic", None, None),
+        }
+    }
+
+    pub(super) fn log_cluster_version(&self, from: Option<Version>, to: Version) {
+        let (cluster_id, local_member_id, cluster_version) =
+            (hex(self.cluster_id), hex(self.member_id), minor_text(to));
+        match from.map(minor_text) {
+            Some(from) => info!(cluster_id, local_member_id, from, to = cluster_version, "updated cluster version"),
+            None => info!(cluster_id, local_member_id, cluster_version, "set initial cluster version"),
+        }
+        info!(cluster_version, "enabled capabilities for version");
+    }
+
+    pub(super) fn log_storage_version(&self, version: Version) {
+        info!(new_storage_version = %version, "updated storage version");
+        let downgrade = self.store.downgrade();
+        if downgrade.enabled {
+            info!(
+                target_version = downgrade.target_version,
+                server_version = api::version::SERVER,
+                "The server is ready to downgrade"
+            );
+        }
+    }
+
+    /// Logs why `--strict-reconfig-check` refused a membership request.
+    pub(super) fn log_rejected_change(&self, request: &crate::Request, error: &api::Error) {
+        use crate::Request::{MemberAdd, MemberPromote, MemberRemove};
+        use api::Error::{LearnerNotReady, MemberNotEnoughStarted, Unhealthy};
+        let local_member_id = hex(self.member_id);
+        let added = |r: &api::pb::etcdserverpb::MemberAddRequest| {
+            format!("{{PeerURLs:[{}] IsLearner:{}}}", r.peer_ur_ls.join(" "), r.is_learner)
+        };
+        match (request, error) {
+            (MemberAdd(r), MemberNotEnoughStarted) => warn!(
+                local_member_id,
+                requested_member_add = added(r),
+                %error,
+                "rejecting member add request; not enough healthy members"
+            ),
+            (MemberAdd(r), Unhealthy) => warn!(
+                local_member_id,
+                requested_member_add = added(r),
+                %error,
+                "rejecting member add request; local member has not been connected to majority peers, reconfigure \
+                 breaks active quorum"
+            ),
+            (MemberRemove(r), MemberNotEnoughStarted) => warn!(
+                local_member_id,
+                requested_member_remove_id = hex(r.id),
+                %error,
+                "rejecting member remove request; not enough healthy members"
+            ),
+            (MemberRemove(r), Unhealthy) => warn!(
+                local_member_id,
+                requested_member_remove = hex(r.id),
+                active_peers = self.count_healthy(&self.voters()),
+                %error,
+                "rejecting member remove request; local member has not been connected to all peers, reconfigure breaks \
+                 active quorum"
+            ),
+            // Go names this field "remove" for promotions, too.
+            (MemberPromote(r), MemberNotEnoughStarted) => warn!(
+                local_member_id,
+                requested_member_remove_id = hex(r.id),
+                %error,
+                "rejecting member promote request; not enough healthy members"
+            ),
+            (MemberPromote(r), LearnerNotReady) => {
+                let matched = |id| self.raft.progress().find(|(peer, _)| *peer == id).map_or(0, |(_, p)| p.match_index);
+                error!(
+                    learner_ready_percent = matched(r.id) as f64 / matched(self.member_id).max(1) as f64,
+                    ready_percent_threshold = super::membership::READY_PERCENT as f64 / 100.0,
+                    "rejecting promote learner: learner is not ready"
+                );
+            }
+            _ => {}
+        }
+    }
+}

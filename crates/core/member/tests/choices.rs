@@ -1,0 +1,419 @@
+//! Tests the effect of each setting in `member::member::Tuning`.
+
+use api::pb::etcdserverpb as pb;
+use disk::{SharedDisk, SimDisk, SimOptions};
+use member::member::{
+    InitialCluster, BootConfig, FlushJob, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
+};
+use member::{WalWriter, Member, Output, Request, Response};
+use store::lessor::CHECKPOINT_MS;
+
+const TICK_MS: u64 = 100;
+/// Number of entries that, after one apply step, leaves a backlog above the normal admission limit but below the limit for prioritized lease revocations.
+const BACKLOG: usize = 9000;
+/// Value size of each backlog entry. Raft delivers about 2 MB of committed entries at a time.
+const BACKLOG_BYTES: usize = 700;
+const LEASE: i64 = 77;
+
+type CallResult = Result<Response, api::Error>;
+
+struct Harness {
+    member: Member<&'static str>,
+    wal: WalWriter,
+    now_ms: u64,
+    responses: Vec<(&'static str, CallResult)>,
+    jobs: Vec<FlushJob>,
+}
+
+fn disk() -> SharedDisk {
+    SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }).shared()
+}
+
+fn boot(disk: SharedDisk, tuning: Tuning) -> BootConfig {
+    let member = Config {
+        name: "m1".into(),
+        client_urls: vec!["http://127.0.0.1:2379".into()],
+        tick_ms: TICK_MS,
+        election_ticks: 10,
+        pre_vote: true,
+        seed: 1,
+        snapshot_count: 100_000,
+        catchup_entries: 10,
+        release_entries: RELEASE_ENTRIES,
+        release_delay_ms: RELEASE_DELAY_MS,
+        max_snapshots: 2,
+        max_wals: 2,
+        max_request_bytes: 1 << 20,
+        max_txn_ops: 128,
+        quota_bytes: 0,
+        auto_compaction: None,
+        compaction_batch: 100_000,
+        compaction_sleep_ms: 1,
+        strict_reconfig_check: true,
+        lease_checkpoint_ms: None,
+        tuning,
+        flush_bytes: usize::MAX,
+        flush_interval_ms: u64::MAX / 2,
+        max_unwritten_bytes: usize::MAX,
+    };
+    let initial_members = vec![InitialMember { id: 1, name: "m1".into(), peer_urls: vec!["http://127.0.0.1:2380".into()] }];
+    BootConfig {
+        disk,
+        data_dir: "/data".into(),
+        wal_dir: None,
+        wal: wal::WalOptions::default(),
+        store: store::Options::default(),
+        member,
+        initial: Ok(InitialCluster { cluster_id: 7, id: 1, members: initial_members }),
+        force_new_cluster: None,
+        now_ms: 0,
+        wall_ms: 1_700_000_000_000,
+    }
+}
+
+fn put(bytes: usize) -> Request {
+    Request::Put(pb::PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..Default::default() })
+}
+
+impl Harness {
+    fn new(tuning: Tuning) -> Harness {
+        Harness::with_disk(disk(), tuning)
+    }
+
+    fn with_disk(disk: SharedDisk, tuning: Tuning) -> Harness {
+        Harness::with_config(boot(disk, tuning))
+    }
+
+    fn with_config(boot: BootConfig) -> Harness {
+        let (member, wal, _) = Member::boot(boot).unwrap();
+        let mut harness = Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() };
+        for _ in 0..100 {
+            harness.tick();
+        }
+        assert_eq!(harness.member.leader(), 1);
+        harness
+    }
+
+    fn tick(&mut self) {
+        self.now_ms += TICK_MS;
+        self.member.tick(self.now_ms);
+        self.step();
+    }
+
+    fn step(&mut self) {
+        self.member.step_with(&mut self.wal).unwrap();
+        self.collect_outputs();
+    }
+
+    fn collect_outputs(&mut self) {
+        let mut outputs = Vec::new();
+        self.member.take_outputs(&mut outputs);
+        for output in outputs {
+            match output {
+                Output::Reply { responder, result } => self.responses.push((responder, result)),
+                Output::Flush(job) => self.jobs.push(*job),
+                _ => {}
+            }
+        }
+    }
+
+    fn submit(&mut self, responder: &'static str, request: Request) {
+        self.member.call(self.now_ms, responder, request);
+        self.step();
+    }
+
+    fn take_response(&mut self, responder: &str) -> Option<CallResult> {
+        let at = self.responses.iter().position(|(name, _)| *name == responder)?;
+        Some(self.responses.remove(at).1)
+    }
+
+    /// Builds an apply backlog by committing many entries and running only one step.
+    fn fall_behind(&mut self) {
+        for _ in 0..BACKLOG {
+            self.member.call(self.now_ms, "put", put(BACKLOG_BYTES));
+        }
+        self.member.step().unwrap();
+        for task in self.member.take_wal_tasks() {
+            self.wal.execute(task).unwrap();
+        }
+        let synced = self.wal.sync().unwrap();
+        self.member.on_wal_synced(synced);
+        self.member.step().unwrap();
+        self.collect_outputs();
+        self.responses.clear();
+    }
+
+    fn finish_jobs(&mut self) {
+        while !self.jobs.is_empty() {
+            let done = self.jobs.remove(0).run(&|_| ()).unwrap();
+            self.member.on_flush_done(self.now_ms, done).unwrap();
+            self.step();
+        }
+    }
+}
+
+/// As in Go etcd, a client that gets a no-space error and then lists the alarms must see NOSPACE.
+#[test]
+fn nospace_alarm_is_active_before_error_is_returned() {
+    const QUOTA: i64 = 200_000;
+    let mut config = boot(disk(), Tuning::default());
+    (config.member.quota_bytes, config.store.quota_bytes) = (QUOTA, QUOTA);
+    let mut harness = Harness::with_config(config);
+    for _ in 0..100 {
+        harness.member.call(harness.now_ms, "put", put(20_000));
+        while harness.responses.is_empty() {
+            harness.member.step_with(&mut harness.wal).unwrap();
+            harness.collect_outputs();
+        }
+        match harness.take_response("put") {
+            Some(Ok(_)) => {}
+            Some(Err(e)) => {
+                assert_eq!(e, api::Error::NoSpace);
+                harness.member.call(harness.now_ms, "status", Request::Status(pb::StatusRequest {}));
+                harness.collect_outputs();
+                let Some(Ok(Response::Status(status))) = harness.take_response("status") else { panic!("no status") };
+                assert!(status.errors.iter().any(|e| e.contains("NOSPACE")), "{:?}", status.errors);
+                return;
+            }
+            None => panic!("{:?}", harness.responses),
+        }
+    }
+    panic!("the quota was never exceeded");
+}
+
+/// Returns a member with one lease and an apply backlog large enough that puts are rejected.
+fn overloaded(tuning: Tuning) -> Harness {
+    let mut harness = Harness::new(tuning);
+    harness.submit("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
+    assert!(matches!(harness.take_response("grant"), Some(Ok(_))));
+    harness.fall_behind();
+    harness.member.call(harness.now_ms, "late put", put(1));
+    harness.collect_outputs();
+    assert_eq!(harness.take_response("late put"), Some(Err(api::Error::RequestTooManyRequests)), "the apply backlog should reject puts");
+    harness
+}
+
+#[test]
+fn priority_request_gate_admits_revokes_under_backlog() {
+    for priority_request in [false, true] {
+        let mut harness = overloaded(Tuning { priority_request, ..Tuning::default() });
+        harness.member.call(harness.now_ms, "revoke", Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE }));
+        harness.collect_outputs();
+        let refused = harness.take_response("revoke");
+        match priority_request {
+            true => assert_eq!(refused, None, "the revocation should be admitted"),
+            false => assert_eq!(refused, Some(Err(api::Error::RequestTooManyRequests))),
+        }
+    }
+}
+
+#[test]
+fn fast_keep_alive_gate_skips_apply_wait_for_known_leases() {
+    for fast_lease_keep_alive in [false, true] {
+        let mut harness = overloaded(Tuning { fast_lease_keep_alive, ..Tuning::default() });
+        for (responder, id) in [("known", LEASE), ("unknown", LEASE + 1)] {
+            harness.member.call(harness.now_ms, responder, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }));
+        }
+        // Run only one step, so that the keepalives' read index is not applied yet.
+        harness.member.step().unwrap();
+        harness.collect_outputs();
+        assert_eq!(harness.take_response("unknown"), None, "an unknown lease must wait, because its grant may be unapplied");
+        assert_eq!(harness.take_response("known").is_some(), fast_lease_keep_alive);
+        harness.step();
+        while harness.member.next_tick_ms() <= harness.now_ms {
+            harness.step();
+        }
+        let ttl = |response| match response {
+            Some(Ok(Response::LeaseKeepAlive(r))) => Some(r.ttl),
+            _ => None,
+        };
+        assert_eq!(ttl(harness.take_response("unknown")), Some(0));
+        assert_eq!(ttl(harness.take_response("known")), (!fast_lease_keep_alive).then_some(1000));
+    }
+}
+
+#[test]
+fn flush_starts_after_configured_entry_count() {
+    for (flush_entries, flushes) in [(None, 0), (Some(5), 4)] {
+        let mut harness = Harness::new(Tuning { flush_entries, ..Tuning::default() });
+        harness.finish_jobs();
+        let mut seen = 0;
+        for _ in 0..20 {
+            harness.submit("put", put(1));
+            seen += harness.jobs.len();
+            harness.finish_jobs();
+        }
+        assert_eq!(seen, flushes);
+    }
+}
+
+#[test]
+fn idle_member_flushes_immediately_within_allowance() {
+    const INTERVAL_MS: u64 = 5000;
+    let mut config = boot(disk(), Tuning { idle_flushes: 3, ..Tuning::default() });
+    config.member.flush_interval_ms = INTERVAL_MS;
+    let mut harness = Harness::with_config(config);
+    for _ in 0..2 {
+        for _ in 0..10 * INTERVAL_MS / TICK_MS {
+            harness.tick();
+            harness.finish_jobs();
+        }
+        // Time does not advance from here, so only the idle allowance and one expired interval can start flushes.
+        let flushed = (0..20).map(|_| {
+            harness.submit("put", put(1));
+            let flushed = harness.jobs.iter().any(FlushJob::is_commit);
+            harness.finish_jobs();
+            flushed
+        });
+        let flushed: Vec<bool> = flushed.collect();
+        let burst = flushed.iter().take_while(|flushed| **flushed).count();
+        assert!((3..=4).contains(&burst) && !flushed[burst..].contains(&true), "{flushed:?}");
+    }
+}
+
+#[test]
+fn snapshot_count_alone_triggers_snapshots() {
+    let disk = disk();
+    let mut config = boot(disk.clone(), Tuning::default());
+    config.member.snapshot_count = 10;
+    let mut harness = Harness::with_config(config);
+    while harness.member.applied().index() < 35 {
+        harness.finish_jobs();
+        harness.submit("put", put(1));
+    }
+    let names = disk.read_dir("/data/member/snap".as_ref()).unwrap();
+    let index = |name: &String| u64::from_str_radix(name.strip_suffix(".snap")?.split_once('-')?.1, 16).ok();
+    let mut indexes: Vec<u64> = names.iter().filter_map(index).collect();
+    indexes.sort_unstable();
+    assert_eq!(indexes, [11, 22, 33]);
+}
+
+/// As in Go etcd, old files are purged every 30 s.
+#[test]
+fn purge_honors_max_snapshots_and_max_wals() {
+    let disk = disk();
+    let mut config = boot(disk.clone(), Tuning::default());
+    config.wal.segment_bytes = 16 << 10;
+    config.member.snapshot_count = 10;
+    (config.member.max_snapshots, config.member.max_wals) = (3, 4);
+    let (member, wal, _) = Member::boot(config).unwrap();
+    let mut harness = Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() };
+    let count = |dir: &str, suffix: &str| {
+        let names = disk.read_dir(dir.as_ref()).unwrap().into_iter();
+        names.filter(|name| name.ends_with(suffix)).count()
+    };
+    for round in 0..20 {
+        for _ in 0..20 {
+            harness.submit("put", put(1000));
+        }
+        harness.submit("snapshot", Request::Snapshot(pb::SnapshotRequest {}));
+        harness.finish_jobs();
+        harness.tick();
+        assert!(harness.member.leader() == 1 || round < 12);
+    }
+    let before = (count("/data/member/snap", ".snap"), count("/data/member/wal", ".wal"));
+    assert!(before.0 > 3 && before.1 > 4, "{before:?}");
+    for _ in 0..301 {
+        harness.tick();
+        harness.finish_jobs();
+    }
+    assert_eq!((count("/data/member/snap", ".snap"), count("/data/member/wal", ".wal")), (3, 4));
+}
+
+/// Returns a disk whose backend has 3 MB of free pages.
+fn bloated() -> SharedDisk {
+    let disk = disk();
+    let mut harness = Harness::with_disk(disk.clone(), Tuning::default());
+    for _ in 0..30 {
+        harness.submit("put", put(100_000));
+    }
+    harness.submit("defragment", Request::Defragment(pb::DefragmentRequest {}));
+    harness.finish_jobs();
+    let revision = harness.member.applied().revision();
+    harness.submit("compact", Request::Compact(pb::CompactionRequest { revision, physical: true }));
+    for _ in 0..10 {
+        harness.tick();
+        harness.finish_jobs();
+    }
+    assert!(matches!(harness.take_response("compact"), Some(Ok(_))), "the physical compaction should have finished");
+    harness.member.stop(harness.wal, &mut Vec::new()).unwrap();
+    disk
+}
+
+#[test]
+fn startup_defragments_only_above_threshold() {
+    let size_after = |threshold| {
+        let mut harness = Harness::with_disk(bloated(), Tuning { defrag_threshold_bytes: threshold, ..Tuning::default() });
+        harness.submit("status", Request::Status(pb::StatusRequest {}));
+        match harness.take_response("status") {
+            Some(Ok(Response::Status(status))) => status.db_size,
+            other => panic!("{other:?}"),
+        }
+    };
+    let large = size_after(None);
+    assert!(large > 3_000_000, "{large}");
+    assert_eq!(size_after(Some(100 << 20)), large, "the reclaimable space is below the threshold");
+    let small = size_after(Some(1 << 20));
+    assert!(small < 500_000, "{small} of {large}");
+}
+
+/// The leader checkpoints the remaining lease TTLs every five minutes, and a restart resumes from the checkpoint.
+#[test]
+fn lease_checkpoint_gate_preserves_remaining_ttl_across_restart() {
+    for (lease_checkpoint_ms, expected_ttl) in [(None, 900..=1000), (Some(CHECKPOINT_MS), 600..=720)] {
+        let disk = disk();
+        let boot = || {
+            let mut config = boot(disk.clone(), Tuning::default());
+            config.member.lease_checkpoint_ms = lease_checkpoint_ms;
+            let (member, wal, _) = Member::boot(config).unwrap();
+            Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() }
+        };
+        let mut harness = boot();
+        (0..100).for_each(|_| harness.tick());
+        harness.submit("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
+        for _ in 0..3100 {
+            harness.tick();
+            harness.finish_jobs();
+        }
+        harness.member.stop(harness.wal, &mut Vec::new()).unwrap();
+        let mut harness = boot();
+        (0..100).for_each(|_| harness.tick());
+        harness.submit("ttl", Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: LEASE, keys: false }));
+        match harness.take_response("ttl") {
+            Some(Ok(Response::LeaseTimeToLive(r))) => {
+                assert!(expected_ttl.contains(&r.ttl), "{lease_checkpoint_ms:?}: {}", r.ttl)
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+/// Deleting a million keys takes seconds. A leader that blocked for that long would lose leadership.
+#[test]
+fn large_delete_yields_between_steps_and_stays_atomic() {
+    let mut harness = Harness::new(Tuning { deletes_per_step: 2, ..Tuning::default() });
+    for n in 10..80 {
+        let key = format!("k{n}").into();
+        harness.submit("put", Request::Put(pb::PutRequest { key, value: "v".into(), lease: 0, ..Default::default() }));
+    }
+    harness.responses.clear();
+    let before = harness.member.applied().revision();
+    let (from, to) = ("k0".into(), "k9".into());
+    let delete = pb::DeleteRangeRequest { key: from, range_end: to, prev_kv: true };
+    harness.submit("put before it", put(1));
+    harness.submit("delete", Request::DeleteRange(delete));
+    harness.submit("put behind it", put(2));
+    let mut steps = 0;
+    while harness.member.is_mid_apply() {
+        assert_eq!((harness.take_response("delete"), harness.take_response("put behind it")), (None, None));
+        assert_eq!(harness.member.applied().revision(), before + 1);
+        assert!(harness.member.next_tick_ms() <= harness.now_ms, "the next step should be due immediately");
+        steps += 1;
+        harness.step();
+    }
+    assert!(steps > 1, "{steps}");
+    let Some(Ok(Response::DeleteRange(deleted))) = harness.take_response("delete") else { panic!("{:?}", harness.responses) };
+    assert_eq!((deleted.deleted, deleted.prev_kvs.len(), deleted.header.unwrap().revision), (70, 70, before + 2));
+    harness.step();
+    assert!(matches!(harness.take_response("put behind it"), Some(Ok(_))));
+}

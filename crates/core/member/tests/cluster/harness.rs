@@ -1,0 +1,361 @@
+//! A test cluster of members with simulated disks and explicit message delivery.
+
+use api::pb::etcdserverpb as pb;
+use api::raft::{Message, MessageType};
+use disk::{SimDisk, SimOptions};
+use member::member::{
+    InitialCluster, BootConfig, FlushJob, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
+};
+use member::{WalTask, WalWriter, Member, Output, Request, Response, Principal};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+pub type RequestId = u32;
+pub type Outcome = Result<Response, api::Error>;
+pub const TICK_MS: u64 = 100;
+pub const ELECTION_TICKS: u64 = 10;
+
+/// Simulated disk capacity. It is small enough that the WAL writer checks the free space after every sync.
+pub const DISK_BYTES: u64 = 1 << 30;
+
+pub struct Node {
+    pub disk: SimDisk,
+    pub member: Member<RequestId>,
+    pub wal: WalWriter,
+    pub jobs: VecDeque<FlushJob>,
+    /// WAL tasks that were queued while the member's disk was stalled.
+    pub wal_backlog: Vec<WalTask>,
+    pub removed: bool,
+}
+
+/// A test cluster and the responses that its clients received.
+pub struct Cluster {
+    pub nodes: BTreeMap<u64, Node>,
+    /// Members that are partitioned from all others.
+    pub isolated: BTreeSet<u64>,
+    /// Members whose WAL writes are stalled.
+    pub stalled: BTreeSet<u64>,
+    pub now_ms: u64,
+    /// Delay applied to ReadIndex responses.
+    pub read_index_delay_ms: u64,
+    /// Delayed messages with their delivery times.
+    pub delayed: Vec<(u64, Message)>,
+    /// Number of raft entries that members keep in memory for slow followers.
+    pub catchup_entries: u64,
+    pub next_request_id: RequestId,
+    pub responses: BTreeMap<RequestId, Outcome>,
+    pub reads: BTreeMap<RequestId, i64>,
+    /// Requests that a member wanted forwarded to the leader.
+    pub forwarded: BTreeSet<RequestId>,
+    /// The message types that have been sent between connected members.
+    pub sent_types: BTreeSet<i32>,
+    /// Database snapshots that have been sent but not yet delivered.
+    pub inflight_snapshots: Vec<(Message, std::sync::Arc<store::Applied>)>,
+    /// Number of database snapshots delivered.
+    pub snapshots: usize,
+    /// Tuning for members that are added from now on.
+    pub tuning: Tuning,
+    pub max_unwritten_bytes: usize,
+    pub quota_bytes: i64,
+    /// Number of times a member requested its peers' versions.
+    pub version_fetches: usize,
+    /// Members that have dropped all simple tokens.
+    pub tokens_dropped: BTreeSet<u64>,
+}
+
+pub fn url(id: u64) -> Vec<String> {
+    vec![format!("http://10.0.0.{id}:2380")]
+}
+
+pub fn config(id: u64, catchup_entries: u64, tuning: Tuning) -> Config {
+    Config {
+        name: format!("m{id}"),
+        client_urls: vec![format!("http://10.0.0.{id}:2379")],
+        tick_ms: TICK_MS,
+        election_ticks: ELECTION_TICKS,
+        pre_vote: true,
+        seed: id,
+        snapshot_count: 1000,
+        catchup_entries,
+        release_entries: RELEASE_ENTRIES,
+        release_delay_ms: RELEASE_DELAY_MS,
+        max_snapshots: 2,
+        max_wals: 2,
+        max_request_bytes: 1 << 20,
+        max_txn_ops: 128,
+        quota_bytes: 0,
+        auto_compaction: None,
+        compaction_batch: 100,
+        compaction_sleep_ms: 10,
+        strict_reconfig_check: true,
+        lease_checkpoint_ms: None,
+        tuning,
+        flush_bytes: 1 << 20,
+        flush_interval_ms: 5000,
+        max_unwritten_bytes: usize::MAX,
+    }
+}
+
+pub fn boot(
+    disk: &SimDisk,
+    id: u64,
+    initial_members: &[u64],
+    now_ms: u64,
+    catchup_entries: u64,
+) -> Result<(Member<RequestId>, WalWriter), member::Fatal> {
+    boot_with(disk, initial_members, now_ms, config(id, catchup_entries, Tuning::default()))
+}
+
+pub fn boot_with(
+    disk: &SimDisk,
+    initial_members: &[u64],
+    now_ms: u64,
+    member: Config,
+) -> Result<(Member<RequestId>, WalWriter), member::Fatal> {
+    let id = member.seed;
+    let initial_members: Vec<_> =
+        initial_members.iter().map(|id| InitialMember { id: *id, name: format!("m{id}"), peer_urls: url(*id) }).collect();
+    let boot = BootConfig {
+        disk: disk.shared(),
+        data_dir: "/data".into(),
+        wal_dir: None,
+        wal: wal::WalOptions { segment_bytes: 64 << 10, ..wal::WalOptions::default() },
+        store: store::Options { max_learners: 1, quota_bytes: member.quota_bytes, ..store::Options::default() },
+        member,
+        initial: Ok(InitialCluster { cluster_id: 7, id, members: initial_members }),
+        force_new_cluster: None,
+        now_ms,
+        wall_ms: 1_700_000_000_000 + now_ms,
+    };
+    let (member, wal, _) = Member::boot(boot)?;
+    Ok((member, wal))
+}
+
+impl Cluster {
+    pub fn new(ids: &[u64]) -> Cluster {
+        Cluster::with_catchup_entries(1000, ids)
+    }
+
+    pub fn with_catchup_entries(catchup_entries: u64, ids: &[u64]) -> Cluster {
+        Cluster::with_tuning(Tuning::default(), catchup_entries, ids)
+    }
+
+    pub fn with_tuning(tuning: Tuning, catchup_entries: u64, ids: &[u64]) -> Cluster {
+        let mut cluster = Cluster {
+            nodes: BTreeMap::new(),
+            isolated: BTreeSet::new(),
+            stalled: BTreeSet::new(),
+            now_ms: 0,
+            read_index_delay_ms: 0,
+            delayed: Vec::new(),
+            catchup_entries,
+            next_request_id: 0,
+            responses: BTreeMap::new(),
+            reads: BTreeMap::new(),
+            forwarded: BTreeSet::new(),
+            sent_types: BTreeSet::new(),
+            inflight_snapshots: Vec::new(),
+            snapshots: 0,
+            tuning,
+            max_unwritten_bytes: usize::MAX,
+            quota_bytes: 0,
+            version_fetches: 0,
+            tokens_dropped: BTreeSet::new(),
+        };
+        ids.iter().for_each(|id| cluster.add(*id, ids));
+        cluster
+    }
+
+    pub fn add(&mut self, id: u64, initial_members: &[u64]) {
+        let disk = SimDisk::new(SimOptions { seed: id, capacity: DISK_BYTES });
+        let config = config(id, self.catchup_entries, self.tuning.clone());
+        let config = Config { max_unwritten_bytes: self.max_unwritten_bytes, quota_bytes: self.quota_bytes, ..config };
+        let (member, wal) = boot_with(&disk, initial_members, self.now_ms, config).unwrap();
+        self.nodes.insert(id, Node { disk, member, wal, jobs: VecDeque::new(), wal_backlog: Vec::new(), removed: false });
+    }
+
+    pub fn node(&mut self, id: u64) -> &mut Node {
+        self.nodes.get_mut(&id).unwrap()
+    }
+
+    /// Steps all members and delivers their messages until none remain.
+    pub fn stabilize(&mut self) {
+        let mut messages = VecDeque::new();
+        for _ in 0..1000 {
+            let ids: Vec<u64> = self.nodes.keys().copied().collect();
+            for id in ids {
+                messages.extend(self.step(id));
+            }
+            if messages.is_empty() {
+                return;
+            }
+            while let Some(message) = messages.pop_front() {
+                self.send(message);
+            }
+        }
+        panic!("the cluster did not stabilize");
+    }
+
+    pub fn step(&mut self, id: u64) -> Vec<Message> {
+        let stalled = self.stalled.contains(&id);
+        let Node { member, wal, jobs, wal_backlog, removed, .. } = self.nodes.get_mut(&id).unwrap();
+        let mut messages = Vec::new();
+        // Collect messages before the WAL sync, because a leader sends them in parallel with it.
+        loop {
+            member.step().unwrap();
+            messages.extend(member.take_messages());
+            wal_backlog.extend(member.take_wal_tasks());
+            if wal_backlog.is_empty() || stalled {
+                break;
+            }
+            for task in wal_backlog.drain(..) {
+                wal.execute(task).unwrap();
+            }
+            member.on_wal_synced(wal.sync().unwrap());
+        }
+        let mut outputs = Vec::new();
+        member.take_outputs(&mut outputs);
+        for output in outputs {
+            match output {
+                Output::Reply { responder: request_id, result } => drop(self.responses.insert(request_id, result)),
+                Output::Read { responder: request_id, .. } => drop(self.reads.insert(request_id, member.applied().revision())),
+                Output::Forward { responder: request_id, .. } => drop(self.forwarded.insert(request_id)),
+                Output::Flush(job) => jobs.push_back(*job),
+                Output::Removed => *removed = true,
+                Output::Tokens(member::TokenChange::AllInvalidated) => {
+                    self.tokens_dropped.insert(member.identity().0);
+                }
+                Output::FetchVersions => self.version_fetches += 1,
+                Output::SendSnapshot { message, applied } => self.inflight_snapshots.push((message, applied)),
+                _ => {}
+            }
+        }
+        messages
+    }
+
+    pub fn send(&mut self, message: Message) {
+        if self.isolated.contains(&message.from) || self.isolated.contains(&message.to) {
+            return;
+        }
+        self.sent_types.insert(message.kind as i32);
+        if message.kind == MessageType::MsgReadIndexResp && self.read_index_delay_ms > 0 {
+            return self.delayed.push((self.now_ms + self.read_index_delay_ms, message));
+        }
+        self.deliver(message);
+    }
+
+    pub fn deliver(&mut self, message: Message) {
+        // Round-trip the message through the wire encoding.
+        let message = Message::decode(message.encode().into()).unwrap();
+        if let Some(node) = self.nodes.get_mut(&message.to) {
+            node.member.receive(message);
+        }
+    }
+
+    pub fn advance(&mut self, ms: u64) {
+        for _ in 0..ms / TICK_MS {
+            self.now_ms += TICK_MS;
+            let now = self.now_ms;
+            self.nodes.values_mut().for_each(|node| node.member.tick(now));
+            let arrived: Vec<_> = self.delayed.extract_if(.., |(at_ms, _)| *at_ms <= now).collect();
+            arrived.into_iter().for_each(|(_, message)| self.deliver(message));
+            self.stabilize();
+        }
+    }
+
+    pub fn leader(&mut self) -> u64 {
+        for _ in 0..100 {
+            self.advance(TICK_MS);
+            let isolated = self.isolated.clone();
+            let as_leader = |(id, node): (&u64, &Node)| (node.member.leader() == *id && !isolated.contains(id)).then_some(*id);
+            if let Some(leader) = self.nodes.iter().find_map(as_leader) {
+                return leader;
+            }
+        }
+        panic!("no leader was elected");
+    }
+
+    pub fn submit(&mut self, id: u64, request: Request) -> RequestId {
+        self.submit_as(id, &Principal::Member, request)
+    }
+
+    pub fn submit_as(&mut self, id: u64, principal: &Principal, request: Request) -> RequestId {
+        self.next_request_id += 1;
+        let (request_id, now) = (self.next_request_id, self.now_ms);
+        self.node(id).member.call_as(now, request_id, principal, request);
+        self.stabilize();
+        request_id
+    }
+
+    pub fn call(&mut self, id: u64, request: Request) -> Outcome {
+        let request_id = self.submit(id, request);
+        self.responses.remove(&request_id).unwrap_or_else(|| panic!("no response to request {request_id}"))
+    }
+
+    /// Completes all queued flush jobs and delivers the in-flight database snapshots.
+    pub fn run_jobs(&mut self) {
+        let now_ms = self.now_ms;
+        for node in self.nodes.values_mut() {
+            while let Some(job) = node.jobs.pop_front() {
+                node.member.on_flush_done(now_ms, job.run(&|_| ()).unwrap()).unwrap();
+            }
+        }
+        self.stabilize();
+        for (message, applied) in std::mem::take(&mut self.inflight_snapshots) {
+            self.snapshots += 1;
+            let (from, to) = (message.from, message.to);
+            save_db_snapshot(&self.node(to).disk, &message, &applied);
+            self.send(message);
+            self.node(from).member.report_snapshot(to, true);
+        }
+        self.stabilize();
+    }
+
+    pub fn put(&mut self, id: u64, key: &str) -> i64 {
+        match self.call(id, put(key)) {
+            Ok(Response::Put(r)) => r.header.unwrap().revision,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Crashes and restarts a member. Unsynced data is lost.
+    pub fn restart(&mut self, id: u64) {
+        let now_ms = self.now_ms;
+        let Node { disk, .. } = self.nodes.remove(&id).unwrap();
+        disk.crash_now();
+        disk.reboot(disk::Crash::Lose);
+        let (member, wal) = boot(&disk, id, &[], now_ms, self.catchup_entries).unwrap();
+        self.nodes.insert(id, Node { disk, member, wal, jobs: VecDeque::new(), wal_backlog: Vec::new(), removed: false });
+        self.stabilize();
+    }
+
+    pub fn connect_all(&mut self) {
+        let ids: Vec<u64> = self.nodes.keys().copied().collect();
+        for node in self.nodes.values_mut() {
+            node.member.set_active(ids.iter().map(|id| (*id, 0)).collect());
+        }
+    }
+
+    pub fn hashes(&mut self) -> BTreeSet<u32> {
+        self.nodes.values().map(|node| node.member.applied().hash_kv(0, &|_| ()).unwrap().hash).collect()
+    }
+}
+
+pub fn put(key: &str) -> Request {
+    Request::Put(pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..Default::default() })
+}
+
+pub fn range(key: &str, serializable: bool) -> Request {
+    Request::Range(pb::RangeRequest { key: key.to_owned().into(), serializable, ..Default::default() })
+}
+
+/// Saves a database snapshot on the recipient's disk, as the transport does.
+pub fn save_db_snapshot(disk: &SimDisk, message: &Message, applied: &store::Applied) {
+    let index = message.snapshot.as_ref().unwrap().metadata.index;
+    let snapshot = applied.db_snapshot();
+    let mut bytes = vec![0; usize::try_from(snapshot.len()).unwrap()];
+    snapshot.read_at(&mut bytes, 0).unwrap();
+    let (disk, dir) = (disk.shared(), std::path::Path::new("/data/member/snap"));
+    let file = disk.open(&dir.join(member::member::db_snapshot_name(index)), disk::OpenOptions::create()).unwrap();
+    file.write_at(&bytes, 0).unwrap();
+    file.sync_all().unwrap();
+    disk.sync_dir(dir).unwrap();
+}

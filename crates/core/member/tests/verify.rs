@@ -1,0 +1,136 @@
+//! Tests that each `ETCD_VERIFY` check runs when it is enabled, and only then.
+
+use api::pb::etcdserverpb as pb;
+use disk::{Crash, SimDisk, SimOptions};
+use member::member::{InitialCluster, BootConfig, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Verify};
+use member::{Layout, WalWriter, Member, Request};
+use std::path::Path;
+
+const ALL: Verify = Verify { files: true, state: true };
+
+fn boot(disk: &SimDisk) -> (Member<u32>, WalWriter) {
+    let initial_member = InitialMember { id: 1, name: "m1".into(), peer_urls: vec!["http://10.0.0.1:1".into()] };
+    let boot = BootConfig {
+        disk: disk.shared(),
+        data_dir: "/data".into(),
+        wal_dir: None,
+        wal: wal::WalOptions { segment_bytes: 64 << 10, ..wal::WalOptions::default() },
+        store: store::Options::default(),
+        member: Config {
+            name: "m1".into(),
+            client_urls: Vec::new(),
+            tick_ms: 100,
+            election_ticks: 10,
+            pre_vote: true,
+            seed: 1,
+            snapshot_count: 100_000,
+            catchup_entries: 10,
+            release_entries: RELEASE_ENTRIES,
+            release_delay_ms: RELEASE_DELAY_MS,
+            max_snapshots: 2,
+            max_wals: 2,
+            max_request_bytes: 1 << 20,
+            max_txn_ops: 128,
+            quota_bytes: 0,
+            auto_compaction: None,
+            compaction_batch: 100,
+            compaction_sleep_ms: 10,
+            strict_reconfig_check: true,
+            lease_checkpoint_ms: None,
+            tuning: Tuning::default(),
+            flush_bytes: 1 << 20,
+            flush_interval_ms: 5000,
+            max_unwritten_bytes: usize::MAX,
+        },
+        initial: Ok(InitialCluster { cluster_id: 7, id: 1, members: vec![initial_member] }),
+        force_new_cluster: None,
+        now_ms: 0,
+        wall_ms: 1_700_000_000_000,
+    };
+    let (member, wal, _) = Member::boot(boot).unwrap();
+    (member, wal)
+}
+
+/// Returns the disk of a cleanly stopped member, with some puts flushed to the backend.
+fn stopped(verify: Verify) -> SimDisk {
+    let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
+    let (mut member, mut wal) = boot(&disk);
+    member.verify(verify).unwrap();
+    for n in 0..20 {
+        let put = pb::PutRequest { key: "k".into(), value: vec![n; 100].into(), ..Default::default() };
+        member.call(0, u32::from(n), Request::Put(put));
+        member.step_with(&mut wal).unwrap();
+    }
+    member.stop_and_verify(wal, verify, &mut Vec::new()).unwrap();
+    disk.crash_now();
+    disk.reboot(Crash::Lose);
+    disk
+}
+
+/// Writes a key and value directly to the backend file, bypassing the member.
+fn corrupt(disk: &SimDisk, bucket: &str, key: &[u8], value: &[u8]) {
+    let db = bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default()).unwrap();
+    let mut tx = db.begin().unwrap();
+    let (key, value) = (bytes::Bytes::copy_from_slice(key), bytes::Bytes::copy_from_slice(value));
+    tx.put(bucket.as_bytes(), key, value, bolt::Fill::Half).unwrap();
+    tx.commit().unwrap();
+}
+
+#[test]
+fn healthy_directory_passes_and_is_not_modified() {
+    let db_bytes = |verify| {
+        let disk = stopped(verify);
+        let db = bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default()).unwrap();
+        let mut bytes = Vec::new();
+        db.view()
+            .write_to(&mut |chunk| {
+                bytes.extend_from_slice(chunk);
+                Ok(())
+            })
+            .unwrap();
+        drop(db);
+        let layout = Layout::new(Path::new("/data"), None);
+        verify.directory(&disk.shared(), &layout, store::Options::default()).unwrap();
+        bytes
+    };
+    assert!(db_bytes(ALL) == db_bytes(Verify::default()), "verification modified the database");
+}
+
+#[test]
+fn violation_is_reported_only_when_check_is_enabled() {
+    let corruptions: [(&str, &[u8], &[u8], &str); 1] = [("members_removed", b"1", b"removed", "member 1 is both active and marked as removed")];
+    for (bucket, key, value, name) in corruptions {
+        let disk = stopped(Verify::default());
+        corrupt(&disk, bucket, key, value);
+        let layout = Layout::new(Path::new("/data"), None);
+        let offline = |verify: Verify| verify.directory(&disk.shared(), &layout, store::Options::default());
+        offline(Verify::default()).unwrap();
+        offline(Verify::parse("storage_wal").unwrap()).unwrap();
+        let error = offline(ALL).unwrap_err().to_string();
+        assert!(error.contains(name) && error.contains("ETCD_VERIFY"), "{error}");
+        let (member, _wal) = boot(&disk);
+        member.verify(Verify::default()).unwrap();
+        let error = member.verify(ALL).unwrap_err().to_string();
+        assert!(error.contains(name), "{error}");
+    }
+}
+
+/// Offline verification checks the same index invariant as member startup.
+#[test]
+fn offline_check_detects_backend_ahead_of_wal() {
+    let disk = stopped(Verify::default());
+    corrupt(&disk, "meta", b"consistent_index", &1_000_000_u64.to_be_bytes());
+    let layout = Layout::new(Path::new("/data"), None);
+    let offline = |verify: Verify| verify.directory(&disk.shared(), &layout, store::Options::default());
+    offline(Verify::parse("assert").unwrap()).unwrap();
+    let error = offline(ALL).unwrap_err().to_string();
+    assert!(error.contains("is ahead of the WAL"), "{error}");
+}
+
+#[test]
+fn parses_go_values_case_insensitively() {
+    assert_eq!(Verify::parse("ALL"), Some(ALL));
+    assert_eq!(Verify::parse("assert"), Some(Verify { files: false, state: true }));
+    assert_eq!(Verify::parse("Storage_WAL"), Some(Verify { files: true, state: false }));
+    assert_eq!((Verify::parse(""), Verify::parse("yes")), (None, None));
+}

@@ -1,0 +1,453 @@
+//! The future that serves a single call. hyper moves it into a new task, so it is kept small and rare states are boxed.
+//!
+//! ```text
+//! Reading ─request─► AwaitingMember ──► Ending ─client half-closes─► response
+//!    │  └──────────► AwaitingService ───┘
+//!    └─ client half-closes ─► streaming response
+//! ```
+//!
+//! Cancellation can interrupt any state. The response waits for the client's half-close because h2 would otherwise reset the stream, which some clients report as an error.
+
+use crate::response_body::{Body, StreamOptions, ok_response, trailers_only, error_response};
+use crate::member_api::{ResponseReceiver, Caller, MemberApi};
+use crate::dispatch::ServerState;
+use crate::cancellation::Cancellation;
+use crate::footprint::decoded_footprint;
+use crate::messages::{MessageReader, ReadError};
+use crate::methods::{Kind, Method, ServiceFuture};
+use crate::metrics::{self, calls::CallMetrics};
+use crate::responses::{self, Unsent};
+use crate::services::status;
+use crate::slow_log::{self, LogRecord};
+use api::wire::DecodeError;
+use bytes::Bytes;
+use http::{HeaderValue, Response, StatusCode};
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use store::Kind as RequestKind;
+use tokio::time::{Sleep, sleep};
+use tonic::{Code, Status};
+
+/// How long a unary response waits for the client to end its side of the stream. grpc-go does not require that end.
+const END_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Size in bytes above which decoding or encoding a message is followed by a yield to other connections.
+const YIELD_THRESHOLD: usize = 512 << 10;
+
+/// A future that resolves to the HTTP response of one call.
+pub(crate) struct Call<M: MemberApi>(State<M>);
+
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly every call uses the largest variant, so boxing it would add an allocation per call"
+)]
+enum State<M: MemberApi> {
+    /// The response is ready. `None` after the future has returned it.
+    Ready(Option<Response<Body>>),
+    /// A streaming response whose headers may have to wait for the first message.
+    Streaming(Option<Response<Body>>),
+    Active(ActiveCall<M>),
+    /// A plain HTTP request. Its future is boxed because such requests are rare.
+    Boxed(Pin<Box<dyn Future<Output = Response<Body>> + Send>>),
+}
+
+/// A gRPC call whose response is not ready yet.
+pub(crate) struct ActiveCall<M: MemberApi> {
+    pub server: Arc<ServerState<M>>,
+    pub method: &'static Method<M>,
+    /// The content type of the response.
+    pub content_type: HeaderValue,
+    pub gzip: bool,
+    /// The conditions that cancel the call. `None` after they were moved into a streaming response.
+    pub cancellation: Option<Cancellation>,
+    pub call_metrics: Option<CallMetrics>,
+    /// Request and response details for the slow request log.
+    pub log_record: LogRecord,
+    /// The request type under which the call's duration is recorded, if any.
+    pub request_kind: Option<RequestKind>,
+    pub messages: MessageReader,
+    pub step: Step,
+}
+
+pub(crate) enum Step {
+    Reading {
+        caller: Caller,
+        /// The request of a server-streaming call, held until the client half-closes the stream.
+        first: Option<Bytes>,
+    },
+    /// Waiting for the member. A read keeps its caller, because it may have to be repeated.
+    AwaitingMember(ResponseReceiver, Option<Caller>),
+    /// A read whose result was discarded under memory pressure is waiting to be retried; see [`crate::responses`].
+    Retrying(Pin<Box<dyn Future<Output = Result<Body, Status>> + Send>>),
+    AwaitingService(ServiceFuture),
+    /// The response is ready, and waits up to [`END_TIMEOUT`] for the client to end its side.
+    Ending(Option<Result<Body, Status>>, Option<Pin<Box<Sleep>>>),
+}
+
+impl Step {
+    fn ending(result: Result<Body, Status>) -> Step {
+        Step::Ending(Some(result), None)
+    }
+}
+
+impl<M: MemberApi> Call<M> {
+    pub fn ready(response: Response<Body>) -> Call<M> {
+        Call(State::Ready(Some(response)))
+    }
+
+    pub fn boxed(response: impl Future<Output = Response<Body>> + Send + 'static) -> Call<M> {
+        Call(State::Boxed(Box::pin(response)))
+    }
+
+    pub fn streaming(response: Response<Body>) -> Call<M> {
+        Call(State::Streaming(Some(response)))
+    }
+
+    pub fn active(call: ActiveCall<M>) -> Call<M> {
+        Call(State::Active(call))
+    }
+}
+
+impl<M: MemberApi> Future for Call<M> {
+    type Output = Result<Response<Body>, Infallible>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        match &mut self.get_mut().0 {
+            State::Ready(response) => Poll::Ready(Ok(take_response(response))),
+            State::Boxed(response) => response.as_mut().poll(cx).map(Ok),
+            State::Streaming(response) => {
+                if let Some(Body::Stream(stream)) = response.as_mut().map(Response::body_mut)
+                    && let Some(trailers) = ready!(stream.poll_headers(cx))
+                {
+                    return Poll::Ready(Ok(trailers_only(take_response(response), trailers)));
+                }
+                Poll::Ready(Ok(take_response(response)))
+            }
+            State::Active(call) => {
+                let mut outcome = ready!(call.poll(cx));
+                if let Ok(body) = &mut outcome {
+                    body.split_large();
+                }
+                call.record_metrics(&outcome);
+                let content_type = call.content_type.clone();
+                Poll::Ready(Ok(match outcome {
+                    Ok(body) => ok_response(content_type, call.gzip, body),
+                    Err(err) => error_response(StatusCode::OK, content_type, &err),
+                }))
+            }
+        }
+    }
+}
+
+fn take_response(response: &mut Option<Response<Body>>) -> Response<Body> {
+    response.take().expect("future polled after completion")
+}
+
+impl<M: MemberApi> ActiveCall<M> {
+    fn record_metrics(&mut self, outcome: &Result<Body, Status>) {
+        // A streaming body records its own metrics.
+        let Some(call_metrics) = &mut self.call_metrics else { return };
+        if let Some(kind) = self.request_kind {
+            // As in Go etcd, a write that the store rejected still counts as a successful request.
+            let is_unprocessed = |err: &Status| {
+                matches!(err.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Unknown | Code::Internal)
+            };
+            let read = matches!(kind, RequestKind::Range | RequestKind::ReadonlyTxn);
+            // Go etcd also counts a read-only transaction that fails authorization as successful.
+            let forbidden = |err: &Status| {
+                let codes = [Code::PermissionDenied, Code::Unauthenticated, Code::InvalidArgument];
+                kind == RequestKind::ReadonlyTxn && codes.contains(&err.code())
+            };
+            let success = outcome.as_ref().err().is_none_or(|err| !read && !is_unprocessed(err) || forbidden(err));
+            metrics::REQUEST.get(kind, success).observe_seconds(call_metrics.started_at.elapsed());
+        }
+        match outcome {
+            Ok(body) => {
+                call_metrics.trace_event(|| "OK".to_owned());
+                call_metrics.sent(1, body.message_bytes());
+                call_metrics.end(Code::Ok);
+            }
+            Err(err) => {
+                // Match Go etcd's message counters: an error from the service counts as a message, but an unreadable request does not.
+                if !self.method.kind.is_stream() && !matches!(self.step, Step::Reading { .. }) {
+                    call_metrics.sent_error();
+                }
+                call_metrics.fail(err);
+            }
+        }
+        self.log_record.log(call_metrics, self.server.limits.slow_call, outcome.as_ref().ok().map(Body::message_bytes));
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Body, Status>> {
+        // Check for cancellation first, so that an expired call never starts.
+        if let Some(cancellation) = &mut self.cancellation
+            && let Poll::Ready(err) = cancellation.poll(cx)
+        {
+            return Poll::Ready(Err(err));
+        }
+        ready!(self.messages.owner().poll_runnable(cx));
+        loop {
+            let message = match &mut self.step {
+                Step::Reading { first, .. } if self.method.kind.is_stream() => {
+                    ready!(poll_single_request(&mut self.messages, first, cx))
+                }
+                Step::Reading { .. } => ready!(self.messages.poll_message(cx)).map_err(read_error_status).and_then(
+                    // grpc-go returns this error for a unary call without a request message.
+                    |message| message.ok_or_else(|| Status::unknown("EOF")),
+                ),
+                Step::AwaitingMember(receiver, reader) => {
+                    self.messages.discard_available(cx);
+                    let result = ready!(Pin::new(receiver).poll(cx)).unwrap_or(Err(api::Error::Stopped));
+                    let reader = reader.take();
+                    self.log_record.set_response(&result);
+                    if result.as_ref().err().is_some_and(|err| self.request_kind.is_some_and(|kind| is_rejected_early(kind, err)))
+                    {
+                        self.request_kind = None;
+                    }
+                    self.step = self.respond(result, reader);
+                    continue;
+                }
+                Step::Retrying(read) => {
+                    self.messages.discard_available(cx);
+                    self.step = Step::ending(ready!(read.as_mut().poll(cx)));
+                    continue;
+                }
+                Step::AwaitingService(work) => {
+                    self.messages.discard_available(cx);
+                    let result = ready!(work.as_mut().poll(cx)).and_then(|framed| self.undelayed(framed));
+                    self.step = Step::ending(result);
+                    continue;
+                }
+                Step::Ending(result, timer) => {
+                    if self.messages.poll_end(cx).is_pending() {
+                        ready!(timer.get_or_insert_with(|| Box::pin(sleep(END_TIMEOUT))).as_mut().poll(cx));
+                    }
+                    return Poll::Ready(result.take().expect("future polled after completion"));
+                }
+            };
+            match message.and_then(|message| self.start(message)) {
+                Ok(None) => {}
+                Ok(Some(stream)) => return Poll::Ready(Ok(stream)),
+                Err(err) => return Poll::Ready(Err(err)),
+            }
+        }
+    }
+
+    /// Starts handling the complete request `message`. Returns the response body if the method is server-streaming.
+    fn start(&mut self, message: Bytes) -> Result<Option<Body>, Status> {
+        let services = &self.server.services;
+        let caller = match &mut self.step {
+            Step::Reading { caller, .. } => std::mem::take(caller),
+            Step::AwaitingMember(..) | Step::Retrying(_) | Step::AwaitingService(_) | Step::Ending(..) => Caller::default(),
+        };
+        self.yield_after(message.len());
+        self.messages.hold(message.len() + decoded_footprint(self.method.name, &message) + caller.token_len())?;
+        self.log_record.set_request(&message);
+        if let Some(call_metrics) = &self.call_metrics {
+            call_metrics.trace_event(|| format!("recv: {}", slow_log::content(&call_metrics.method(), &message)));
+        }
+        self.step = match &self.method.kind {
+            Kind::Unary(codec) => {
+                let request = (codec.decode)(message).map_err(|e| malformed(&e))?;
+                self.request_kind = kind_of(&request);
+                let reader = matches!(self.request_kind, Some(RequestKind::Range | RequestKind::ReadonlyTxn)).then(|| caller.clone());
+                match request {
+                    member::Request::LeaseTimeToLive(r) if r.keys => self.list_leases(caller, request),
+                    member::Request::LeaseLeases(_) => self.list_leases(caller, request),
+                    _ => Step::AwaitingMember(services.call(caller, request), reader),
+                }
+            }
+            Kind::UnaryService(serve) => {
+                Step::AwaitingService(serve(services, caller, message, self.gzip).map_err(|e| malformed(&e))?)
+            }
+            Kind::ServerStreaming(open) => {
+                let cancellation = self.cancellation.take().expect("a streaming response is started only once");
+                let (claim, call_metrics) = (self.messages.take_claim(), self.call_metrics.take());
+                let options = StreamOptions { gzip: self.gzip, cancellation, claim, call_metrics };
+                return open(services, caller, message, options).map(Some).map_err(|e| crate::streams::malformed(&e));
+            }
+            Kind::BidiStreaming(_) => return Err(Status::internal("bidirectional stream was dispatched as a single-request call")),
+        };
+        Ok(None)
+    }
+
+    /// Serves a request within the limit of [`crate::Owner::lease_lists`].
+    fn list_leases(&self, caller: Caller, request: member::Request) -> Step {
+        let (services, method, gzip) = (self.server.services.clone(), self.method, self.gzip);
+        let permits = self.messages.owner().lease_lists();
+        Step::AwaitingService(Box::pin(async move {
+            let permit = permits.acquire_owned().await;
+            // The task keeps the permit if the call is canceled, because the member builds the response anyway.
+            let task = tokio::spawn(async move { (services.request(caller, request).await, permit) });
+            let (response, _permit) = task.await.map_err(|_| status(&api::Error::Stopped))?;
+            match encode(method, response, gzip)? {
+                Body::Message(Some(framed)) => Ok(framed),
+                _ => Err(Status::internal("a lease response must be a single message")),
+            }
+        }))
+    }
+
+    fn yield_after(&self, bytes: usize) {
+        if bytes > YIELD_THRESHOLD {
+            self.messages.owner().yield_thread();
+        }
+    }
+
+    /// Returns the body for a response that cannot be discarded and recomputed under memory pressure.
+    fn undelayed(&self, framed: Bytes) -> Result<Body, Status> {
+        self.yield_after(framed.len());
+        responses::undelayed(self.messages.owner(), framed).map(Body::message)
+    }
+
+    /// Encodes the member's response. `reader` is the caller of a read, which is repeated later if memory is short.
+    fn respond(&self, result: Result<member::Response, api::Error>, reader: Option<Caller>) -> Step {
+        let body = match encode(self.method, result, self.gzip) {
+            Ok(Body::Message(Some(framed))) if reader.is_none() => return Step::ending(self.undelayed(framed)),
+            Ok(body) if Unsent::counts(body.message_bytes() as usize) => body,
+            small => return Step::ending(small),
+        };
+        let bytes = body.message_bytes() as usize;
+        let owner = self.messages.owner().clone();
+        let (Some(caller), Kind::Unary(codec)) = (reader, &self.method.kind) else {
+            return Step::ending(Ok(body));
+        };
+        if let Some(unsent) = responses::try_admit(&owner, bytes) {
+            return Step::ending(Ok(body.track(unsent)));
+        }
+        let (services, method, gzip) = (self.server.services.clone(), self.method, self.gzip);
+        let (message, decode) = (self.log_record.encoded_request(), codec.decode);
+        Step::Retrying(Box::pin(async move {
+            let (permit, _exclusive) = responses::wait(&owner, bytes).await;
+            let request = decode(message).map_err(|e| malformed(&e))?;
+            let result = services.call(caller, request).await.unwrap_or(Err(api::Error::Stopped));
+            let body = encode(method, result, gzip)?;
+            let unsent = Unsent::new(&owner, body.message_bytes() as usize, Some(permit));
+            Ok(body.track(unsent))
+        }))
+    }
+}
+
+impl<M: MemberApi> Drop for ActiveCall<M> {
+    /// A request stays in the member's queues when its call is canceled or times out, so it stays in the budget too.
+    fn drop(&mut self) {
+        let claim = self.messages.take_claim();
+        if !claim.is_exempt()
+            && let Step::AwaitingMember(receiver, _) = std::mem::replace(&mut self.step, Step::Ending(None, None))
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(async move { drop((receiver.await, claim)) });
+        }
+    }
+}
+
+fn encode<M: MemberApi>(
+    method: &Method<M>,
+    result: Result<member::Response, api::Error>,
+    gzip: bool,
+) -> Result<Body, Status> {
+    let response = result.map_err(|e| status(&e))?;
+    match &method.kind {
+        Kind::Unary(codec) => (codec.encode)(response, gzip),
+        _ => Err(crate::services::unexpected(&response)),
+    }
+}
+
+/// Returns whether the request was rejected before it was executed or proposed. Go etcd records no duration for such requests.
+fn is_rejected_early(kind: RequestKind, err: &api::Error) -> bool {
+    use api::Error as E;
+    match err {
+        E::EmptyKey | E::ValueProvided | E::LeaseProvided | E::TooManyOps | E::DuplicateKey | E::InvalidSortOption => {
+            true
+        }
+        E::AuthFailed | E::RequestTooManyRequests | E::NoSpace | E::NotSupportedForLearner => true,
+        E::AuthNotEnabled => kind == RequestKind::Authenticate,
+        E::InvalidAuthToken => !matches!(kind, RequestKind::Range | RequestKind::ReadonlyTxn),
+        E::UserEmpty => matches!(kind, RequestKind::Compaction | RequestKind::LeaseGrant | RequestKind::LeaseRevoke | RequestKind::Alarm),
+        _ => false,
+    }
+}
+
+/// Returns the request type used in Go etcd's request duration metric, or `None` if the store does not serve the request.
+fn kind_of(request: &member::Request) -> Option<RequestKind> {
+    use member::Request;
+    Some(match request {
+        Request::Range(_) => RequestKind::Range,
+        Request::Put(_) => RequestKind::Put,
+        Request::DeleteRange(_) => RequestKind::DeleteRange,
+        Request::Txn(r) if store::validate::is_read_only(r) => RequestKind::ReadonlyTxn,
+        Request::Txn(_) => RequestKind::Txn,
+        Request::Compact(_) => RequestKind::Compaction,
+        Request::LeaseGrant(_) => RequestKind::LeaseGrant,
+        Request::LeaseRevoke(_) => RequestKind::LeaseRevoke,
+        Request::Alarm(_) => RequestKind::Alarm,
+        Request::Authenticate(_) | Request::AssignToken(_) => RequestKind::Authenticate,
+        Request::AuthEnable(_) => RequestKind::AuthEnable,
+        Request::AuthDisable(_) => RequestKind::AuthDisable,
+        Request::UserAdd(_) => RequestKind::AuthUserAdd,
+        Request::UserGet(_) => RequestKind::AuthUserGet,
+        Request::UserList(_) => RequestKind::AuthUserList,
+        Request::UserDelete(_) => RequestKind::AuthUserDelete,
+        Request::UserChangePassword(_) => RequestKind::AuthUserChangePassword,
+        Request::UserGrantRole(_) => RequestKind::AuthUserGrantRole,
+        Request::UserRevokeRole(_) => RequestKind::AuthUserRevokeRole,
+        Request::RoleAdd(_) => RequestKind::AuthRoleAdd,
+        Request::RoleGet(_) => RequestKind::AuthRoleGet,
+        Request::RoleList(_) => RequestKind::AuthRoleList,
+        Request::RoleDelete(_) => RequestKind::AuthRoleDelete,
+        Request::RoleGrantPermission(_) => RequestKind::AuthRoleGrantPermission,
+        Request::RoleRevokePermission(_) => RequestKind::AuthRoleRevokePermission,
+        Request::AuthStatus(_)
+        | Request::LeaseKeepAlive(_)
+        | Request::LeaseTimeToLive(_)
+        | Request::LeaseLeases(_)
+        | Request::Status(_)
+        | Request::Defragment(_)
+        | Request::Hash(_)
+        | Request::HashKv(_)
+        | Request::MoveLeader(_)
+        | Request::Downgrade(_)
+        | Request::MemberAdd(_)
+        | Request::MemberRemove(_)
+        | Request::MemberUpdate(_)
+        | Request::MemberPromote(_)
+        | Request::MemberList(_)
+        | Request::Snapshot(_) => return None,
+    })
+}
+
+/// Reads the single request of a server-streaming call. Completes once the client has half-closed the stream.
+fn poll_single_request(messages: &mut MessageReader, first: &mut Option<Bytes>, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
+    loop {
+        let kept = first.as_ref().map_or(0, Bytes::len);
+        let message = ready!(messages.poll_message_retaining(kept, cx)).map_err(crate::streams::read_error_status)?;
+        match (message, first.take()) {
+            (Some(message), None) => *first = Some(message),
+            (None, Some(message)) => return Poll::Ready(Ok(message)),
+            (None, None) => {
+                let text = "cardinality violation: received no request message from non-client-streaming RPC";
+                return Poll::Ready(Err(Status::internal(text)));
+            }
+            (Some(_), Some(_)) => {
+                let text = "cardinality violation: received multiple request messages for non-client-streaming RPC";
+                return Poll::Ready(Err(Status::internal(text)));
+            }
+        }
+    }
+}
+
+fn read_error_status(err: ReadError) -> Status {
+    match err {
+        ReadError::Truncated => Status::unknown("unexpected EOF"),
+        ReadError::Rejected(err) => err,
+    }
+}
+
+fn malformed(e: &DecodeError) -> Status {
+    Status::internal(format!("grpc: error unmarshalling request: {e}"))
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

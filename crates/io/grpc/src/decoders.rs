@@ -1,0 +1,177 @@
+//! Exposes the parsers of untrusted input to the `oxetcd-fuzz` crate. This module is not part of the public API.
+
+use crate::member_api::{Caller, MemberApi};
+use crate::messages::{MessageReader, ReadError};
+use crate::methods::{Kind, Service};
+use crate::services::Services;
+use crate::{dispatch, frames, gateway, gzip};
+use api::wire::DecodeError;
+use bytes::Bytes;
+use http::HeaderValue;
+use http_body::{Body, Frame};
+use member::Request;
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use tonic::Status;
+
+pub use crate::peer::decoders as peer;
+pub use crate::serve::serve_one;
+
+/// An HTTP body whose chunks are all immediately available.
+struct ReadyChunks(VecDeque<Bytes>);
+
+impl Body for ReadyChunks {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        Poll::Ready(self.0.pop_front().map(|chunk| Ok(Frame::data(chunk))))
+    }
+}
+
+/// Decodes all gRPC messages of `body`, delivered in chunks of `chunk_len` bytes.
+///
+/// # Errors
+/// Returns the status that a client would receive, or [`tonic::Code::Internal`] if the body ends inside a message.
+pub fn messages(body: &[u8], chunk_len: usize, limit: usize, gzip: bool) -> Result<Vec<Bytes>, Status> {
+    let chunks = body.chunks(chunk_len.max(1)).map(Bytes::copy_from_slice).collect();
+    let mut messages = MessageReader::new(ReadyChunks(chunks), &crate::Owner::default(), limit, gzip);
+    let mut cx = Context::from_waker(Waker::noop());
+    let mut decoded = Vec::new();
+    loop {
+        match messages.poll_message(&mut cx) {
+            Poll::Ready(Ok(Some(message))) => decoded.push(message),
+            Poll::Ready(Ok(None)) => return Ok(decoded),
+            Poll::Ready(Err(ReadError::Rejected(status))) => return Err(status),
+            Poll::Ready(Err(ReadError::Truncated)) => return Err(Status::internal("truncated message")),
+            Poll::Pending => return Err(Status::internal("decoder returned Pending although all input was available")),
+        }
+    }
+}
+
+/// Decompresses a gzip message.
+///
+/// # Errors
+/// Fails if the input is not valid gzip or expands to more than `limit` bytes.
+pub fn inflate(compressed: &[u8], limit: usize) -> Result<Bytes, Status> {
+    gzip::inflate(compressed, limit)
+}
+
+/// Converts a JSON gateway request to its protobuf encoding, without the length prefix.
+///
+/// # Errors
+/// Fails if the JSON is invalid or `path` is not a known method.
+pub fn json_request(path: &str, json: &[u8]) -> Result<Bytes, String> {
+    let (kind, _) = gateway::method_descriptors(path).ok_or("no such method")?;
+    gateway::decode_request(&kind, json).map(|framed| framed.slice(crate::messages::PREFIX_LEN..))
+}
+
+/// Converts a protobuf request message of the method `path` to JSON.
+///
+/// # Errors
+/// Fails if the message is invalid or `path` is not a known method.
+pub fn request_to_json(path: &str, message: &[u8]) -> Result<Vec<u8>, String> {
+    let (kind, _) = gateway::method_descriptors(path).ok_or("no such method")?;
+    let mut json = Vec::new();
+    gateway::encode_response(&kind, message, &mut json).map(|()| json)
+}
+
+/// Splits `body`, delivered in chunks of `chunk_len` bytes, into top-level JSON values.
+pub fn json_values(body: &[u8], chunk_len: usize) -> Vec<Bytes> {
+    let (mut scanner, mut buffer, mut values) = (gateway::Scanner::default(), Vec::new(), Vec::new());
+    for chunk in body.chunks(chunk_len.max(1)) {
+        buffer.extend_from_slice(chunk);
+        while let Some(end) = scanner.scan(&buffer) {
+            let rest = buffer.split_off(end);
+            values.push(std::mem::replace(&mut buffer, rest).into());
+            scanner = gateway::Scanner::default();
+        }
+    }
+    values
+}
+
+/// Runs the parsers of the `/proc` process and network statistics on `text`.
+pub fn proc_files(text: &str) -> bool {
+    crate::metrics::parses_proc_file(text)
+}
+
+/// Parses the query of a `/debug/` page, and returns whether it contains addresses or selects a list.
+pub fn debug_pages(query: &str) -> bool {
+    crate::debug::parses_query(query)
+}
+
+/// Returns the number of HTTP/2 frames that start in `bytes`, and whether the input ends at a frame boundary.
+pub fn frames(bytes: &[u8], chunk_len: usize) -> (usize, bool) {
+    let (mut scanner, mut seen) = (frames::Scanner::default(), 0);
+    bytes.chunks(chunk_len.max(1)).for_each(|chunk| scanner.feed(chunk, |_, _| seen += 1));
+    (seen, scanner.between_frames())
+}
+
+/// Returns what h2 receives when the client's frames arrive in chunks of `chunk` bytes, or `None` if they end the connection.
+pub fn filtered_frames(bytes: &[u8], chunk: usize) -> Option<Vec<u8>> {
+    let (mut inbound, mut out) = (crate::inbound::Inbound::default(), Vec::new());
+    for input in bytes.chunks(chunk.max(1)) {
+        let mut rest = Vec::new();
+        let unchanged = inbound.filter(input, &mut rest, |_, _| {}).ok()?;
+        out.extend_from_slice(&input[..unchanged]);
+        out.append(&mut rest);
+    }
+    Some(out)
+}
+
+/// Returns the estimated memory of an encoded Txn once it is decoded, in bytes.
+pub fn txn_footprint(message: &[u8]) -> usize {
+    crate::footprint::decoded_footprint("Txn", message)
+}
+
+/// Parses a `grpc-timeout` header.
+///
+/// # Errors
+/// Returns grpc-go's error message if the value is malformed.
+pub fn deadline(text: &HeaderValue) -> Result<Option<Duration>, String> {
+    dispatch::parse_grpc_timeout(Some(text))
+}
+
+/// Validates and normalizes a gRPC `content-type` header.
+///
+/// # Errors
+/// Returns grpc-go's status if the value is not a gRPC content type.
+pub fn content_type(text: &HeaderValue) -> Result<HeaderValue, Status> {
+    dispatch::grpc_content_type(Some(text))
+}
+
+/// The result of decoding a request for a gRPC method.
+#[derive(Debug)]
+pub enum Decoded {
+    /// A request that is passed to the member.
+    Request(Box<Request>),
+    /// A request that a service of this crate handles.
+    Served,
+    /// A streaming method, whose requests cannot be decoded without a connection.
+    Stream,
+}
+
+/// Returns the `/service/method` paths of all gRPC methods.
+pub fn methods<M: MemberApi>() -> Vec<String> {
+    let of = |service: &'static Service<M>| service.methods.iter().map(|m| format!("/{}/{}", service.name, m.name));
+    Service::<M>::ALL.iter().flat_map(of).collect()
+}
+
+/// Decodes a request with the decoder of the method `path`.
+///
+/// # Errors
+/// Fails if `bytes` is not a valid request message.
+pub fn request<M: MemberApi>(member: &Arc<M>, path: &str, bytes: Bytes) -> Result<Decoded, DecodeError> {
+    let Ok(method) = dispatch::find::<M>(path) else { return Ok(Decoded::Stream) };
+    match &method.kind {
+        Kind::Unary(codec) => (codec.decode)(bytes).map(|request| Decoded::Request(Box::new(request))),
+        Kind::UnaryService(serve) => {
+            serve(&Services(member.clone()), Caller::default(), bytes, false).map(|_| Decoded::Served)
+        }
+        Kind::ServerStreaming(_) | Kind::BidiStreaming(_) => Ok(Decoded::Stream),
+    }
+}

@@ -1,0 +1,168 @@
+//! Serves `Lease.LeaseKeepAlive`.
+//!
+//! Clients often open a stream for a single keepalive, so setup must be cheap: the response body itself reads the first requests. After the second request, a separate task takes over reading. That task keeps renewing leases even when the client is not reading responses, for example because other streams have filled its flow control window.
+
+use crate::response_body::{Body, StreamEncoder, StreamOptions};
+use crate::member_api::{ResponseReceiver, Caller, MemberApi};
+use crate::budget::{Account, Charge};
+use crate::messages::{MessageReader, ReadError};
+use crate::services::{Services, status, unexpected};
+use crate::streams::{count_failure, malformed, read_error_status};
+use api::pb::etcdserverpb as pb;
+use bytes::Bytes;
+use member::{Request, Response};
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use tokio::sync::mpsc;
+use tokio_stream::Stream;
+use tonic::Status;
+
+/// Maximum number of a stream's keepalives in each of its two queues. The stream is not read while they are full.
+const QUEUE_MAX: usize = 1024;
+/// Bytes of a queued keepalive: its response channel and its slot in the queue.
+const QUEUED_COST: usize = size_of::<Result<Response, api::Error>>() + 256;
+/// Each keepalive's token is verified separately. A token of this many bytes halves the queues, which bounds the work
+/// that is wasted before a stream with a huge invalid token gets its error.
+const TOKEN_UNIT: usize = 16 << 10;
+
+/// A keepalive that was submitted to the member, and its memory charge. The first two keepalives of a stream are not charged.
+type Queued = (ResponseReceiver, Option<Charge>);
+
+fn queue_limit(caller: &Caller) -> usize {
+    QUEUE_MAX.div_ceil(1 + caller.token_len() / TOKEN_UNIT)
+}
+
+/// A stream that yields one response per keepalive request, in order. Requests are submitted concurrently, because all leases of a client share one stream and must not wait for each other.
+struct KeepAlive<M> {
+    services: Services<M>,
+    caller: Caller,
+    requests: ReadState,
+    pending: VecDeque<Queued>,
+    /// The error from reading a request. It is sent after the responses to all earlier requests.
+    failed: Option<Status>,
+}
+
+/// The state of reading a keepalive stream's requests.
+enum ReadState {
+    /// Waiting for the first request.
+    First(MessageReader),
+    /// Waiting for the second request.
+    Second(MessageReader),
+    /// A separate task reads the requests and submits them to the member.
+    Spawned(mpsc::Receiver<Result<Queued, Status>>),
+    Ended,
+}
+
+impl<M: MemberApi> Services<M> {
+    pub fn keep_alive(&self, caller: Caller, requests: MessageReader, options: StreamOptions) -> Body {
+        let requests = ReadState::First(requests);
+        let stream = KeepAlive { services: self.clone(), caller, requests, pending: VecDeque::new(), failed: None };
+        StreamEncoder::with_pending_check(stream, |stream| !stream.pending.is_empty(), options)
+    }
+}
+
+/// Decodes one keepalive and submits it to the member. Returns `None` at the end of the request stream.
+fn submit<M: MemberApi>(
+    services: &Services<M>,
+    caller: &Caller,
+    message: Result<Option<Bytes>, ReadError>,
+) -> Result<Option<ResponseReceiver>, Status> {
+    let request = read(message).inspect_err(|err| count_failure("lease-keepalive", err))?;
+    Ok(request.map(|request| services.call(caller.clone(), Request::LeaseKeepAlive(request))))
+}
+
+fn read(message: Result<Option<Bytes>, ReadError>) -> Result<Option<pb::LeaseKeepAliveRequest>, Status> {
+    let message = message.map_err(read_error_status)?;
+    message.map(api::wire::decode).transpose().map_err(|e| malformed(&e))
+}
+
+/// Reads and submits keepalives until the request stream ends or the response stream is dropped.
+async fn read_loop<M: MemberApi>(
+    services: Services<M>,
+    caller: Caller,
+    mut requests: MessageReader,
+    submitted: mpsc::Sender<Result<Queued, Status>>,
+) {
+    let account = Account::new(requests.owner());
+    loop {
+        // When memory is short, slow down instead of failing, because the client would lose its leases.
+        let charge = account.charge(QUEUED_COST).ok();
+        let slots = if charge.is_some() { 1 } else { submitted.max_capacity() };
+        let reserved = tokio::select! {
+            biased;
+            reserved = submitted.reserve_many(slots) => reserved,
+            err = requests.stalled() => {
+                drop(requests);
+                return drop(submitted.send(Err(err)).await);
+            }
+        };
+        let Some(permit) = reserved.ok().and_then(|mut permits| permits.next()) else { return };
+        let message = tokio::select! {
+            message = requests.message() => message,
+            () = submitted.closed() => return,
+        };
+        match submit(&services, &caller, message) {
+            Ok(Some(receiver)) => permit.send(Ok((receiver, charge))),
+            Ok(None) => return,
+            Err(err) => return permit.send(Err(err)),
+        }
+    }
+}
+
+impl<M: MemberApi> KeepAlive<M> {
+    /// Submits the requests that have arrived, up to the queue limit.
+    fn submit_ready(&mut self, cx: &mut Context<'_>) {
+        while self.pending.len() < queue_limit(&self.caller).max(2) {
+            let submitted = match &mut self.requests {
+                ReadState::First(requests) | ReadState::Second(requests) => {
+                    let Poll::Ready(message) = requests.poll_message(cx) else { return };
+                    submit(&self.services, &self.caller, message).map(|receiver| receiver.map(|receiver| (receiver, None)))
+                }
+                ReadState::Spawned(submitted) => {
+                    let Poll::Ready(submitted) = submitted.poll_recv(cx) else { return };
+                    submitted.transpose()
+                }
+                ReadState::Ended => return,
+            };
+            self.requests = match (std::mem::replace(&mut self.requests, ReadState::Ended), &submitted) {
+                (_, Ok(None) | Err(_)) => ReadState::Ended,
+                (ReadState::First(requests), _) => ReadState::Second(requests),
+                (ReadState::Second(requests), _) => self.spawn_reader(requests),
+                (later, _) => later,
+            };
+            match submitted {
+                Ok(receiver) => self.pending.extend(receiver),
+                Err(err) => self.failed = Some(err),
+            }
+        }
+    }
+
+    fn spawn_reader(&self, requests: MessageReader) -> ReadState {
+        let (out, submitted) = mpsc::channel(queue_limit(&self.caller));
+        tokio::spawn(read_loop(self.services.clone(), self.caller.clone(), requests, out));
+        ReadState::Spawned(submitted)
+    }
+}
+
+impl<M: MemberApi> Stream for KeepAlive<M> {
+    type Item = Result<pb::LeaseKeepAliveResponse, Status>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        this.submit_ready(cx);
+        let Some((first, _)) = this.pending.front_mut() else {
+            return match (&this.requests, this.failed.take()) {
+                (ReadState::Ended, failed) => Poll::Ready(failed.map(Err)),
+                _ => Poll::Pending,
+            };
+        };
+        let result = ready!(Pin::new(first).poll(cx)).unwrap_or(Err(api::Error::Stopped));
+        this.pending.pop_front();
+        Poll::Ready(Some(match result {
+            Ok(Response::LeaseKeepAlive(response)) => Ok(response),
+            Ok(other) => Err(unexpected(&other)),
+            Err(e) => Err(status(&e)),
+        }))
+    }
+}

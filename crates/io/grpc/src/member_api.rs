@@ -1,0 +1,108 @@
+//! The interface through which the gRPC and HTTP handlers access the local member. The `etcd` crate implements it, and tests use fakes.
+
+use crate::metrics::MemberStats;
+use crate::spans::Span;
+use api::pb::etcdserverpb as pb;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use member::{Request, Response, Principal};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use store::watch::Burst;
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// The credentials and tracing context that the transport extracted from a call.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Caller {
+    /// Metadata `token`, else `authorization`, without a leading `Bearer `. It is shared because it can be
+    /// megabytes long and accompanies every message of a stream.
+    pub token: Option<Arc<str>>,
+    /// The common name of the verified client certificate, if `--client-cert-auth` is enabled. Not set for calls through the gRPC gateway, because those present the gateway's own certificate.
+    pub common_name: Option<String>,
+    /// An already authenticated identity that replaces the credentials in the internal calls of a long wait, which may outlast the token. Never set from a client's request.
+    pub principal: Option<Principal>,
+    /// The span of the call, if it is sampled for distributed tracing.
+    pub span: Option<Arc<dyn Span>>,
+}
+
+impl Caller {
+    /// Returns a caller that has already been authenticated as `principal`.
+    pub(crate) fn authenticated(principal: Principal) -> Caller {
+        Caller { principal: Some(principal), ..Caller::default() }
+    }
+}
+
+impl Caller {
+    /// Returns the length of the token in bytes.
+    pub(crate) fn token_len(&self) -> usize {
+        self.token.as_deref().map_or(0, str::len)
+    }
+}
+
+/// Receives the result of a unary call. A dropped sender means that the member stopped.
+pub type ResponseReceiver = oneshot::Receiver<Result<Response, api::Error>>;
+
+/// The messages of a finite stream, produced only when the transport polls for them. An error ends the stream.
+pub type ChunkStream<T> = BoxStream<'static, Result<T, api::Error>>;
+
+/// The request and response channels of a watch stream. Dropping either one closes the stream in the member.
+pub struct WatchStream {
+    /// Bounded channel for watch requests. The transport stops reading from the client while it is full.
+    pub requests: mpsc::Sender<pb::WatchRequest>,
+    /// Watch responses, in order. The channel closes when the member stops.
+    pub responses: mpsc::Receiver<WatchOutput>,
+    /// Number of responses that the transport has consumed since the member last read this counter.
+    pub taken: Arc<AtomicUsize>,
+}
+
+/// A message from the member to a watch stream.
+#[derive(Debug)]
+pub enum WatchOutput {
+    Response(pb::WatchResponse),
+    /// A batch that expands to one response for each of its watchers.
+    Burst(Burst),
+    /// The stream's credentials were revoked, or authentication was enabled and it has none. Nothing follows.
+    Revoked(api::Error),
+}
+
+/// The operations of the local etcd member that the client-facing services use.
+pub trait MemberApi: Send + Sync + 'static {
+    /// Submits a unary request, or one request of a LeaseKeepAlive stream.
+    fn call(&self, caller: Caller, request: Request) -> ResponseReceiver;
+    /// Serves `KV.RangeStream`, which returns a range in chunks.
+    fn range_stream(
+        &self,
+        caller: Caller,
+        request: pb::RangeRequest,
+        owner: crate::Owner,
+    ) -> ChunkStream<pb::RangeStreamResponse>;
+    /// Serves `Maintenance.Snapshot`: the chunks of a database snapshot, followed by its digest. The responses have no header.
+    fn snapshot(&self, caller: Caller) -> ChunkStream<pb::SnapshotResponse>;
+    /// Opens a watch stream for `caller`.
+    fn watch(&self, caller: Caller) -> WatchStream;
+    /// Resolves the caller's credentials to a principal.
+    fn authenticate(&self, caller: Caller) -> BoxFuture<'static, Principal>;
+    /// Completes with the reason once `principal` may no longer write `key`.
+    fn write_revoked(&self, principal: Principal, key: Bytes) -> BoxFuture<'static, api::Error>;
+    /// Returns a channel whose value is `true` while the member knows a leader.
+    fn leader_known(&self) -> watch::Receiver<bool>;
+    /// Returns whether the member has just started and may not know the leader yet. Go etcd does not serve clients during this phase.
+    fn is_starting(&self) -> bool;
+    /// Returns a channel whose value is `true` while the overall gRPC health status (service `""`) is `SERVING`.
+    fn serving(&self) -> watch::Receiver<bool>;
+    /// Returns whether the member is a learner. A learner rejects most client requests.
+    fn is_learner(&self) -> bool;
+    /// Returns whether authentication is enabled.
+    fn is_auth_enabled(&self) -> bool;
+    /// Returns the cluster version and the storage version for `GET /version`.
+    fn versions(&self) -> (String, String);
+    /// Returns the active alarms in the latest state.
+    fn alarms(&self) -> Vec<pb::AlarmMember>;
+    /// Performs an internal read as root for health checks. A successful response means that the member is healthy.
+    fn probe(&self, serializable: bool) -> ResponseReceiver;
+    /// Returns the current values of the member's gauges for the metrics endpoint.
+    fn stats(&self) -> MemberStats;
+    /// Returns the cluster ID and the member ID, for response headers that the transport fills in.
+    fn identity(&self) -> (u64, u64);
+}

@@ -1,0 +1,231 @@
+//! Sends a database snapshot with `POST /raft/snapshot`. The body is the MsgSnap followed by the database (rafthttp's `snapshot_sender.go`).
+//!
+//! # Invariants
+//!
+//! * The peer thread never reads a file. Blocking threads read the chunks, up to two ahead of the network.
+//! * The body never stalls for 2 s, because the receiver closes the connection after 5 s. To achieve this, each chunk is held back until the next has been read, and is sent byte by byte while the disk is slow.
+//! * Each transfer reports success or failure exactly once, unless its peer is removed or a transfer of a later term replaces it.
+
+use super::check::hex;
+use super::codec::{self, SNAPSHOT_MESSAGE_MAX};
+use super::http::{HttpClient, OutgoingBody};
+use super::link::Link;
+use super::local::DbSnapshotSource;
+use super::pipeline::{PostError, request, check_post_response};
+use super::url::Url;
+use api::raft::Message;
+use bytes::{Bytes, BytesMut};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, timeout};
+
+/// Number of bytes read from the database at a time.
+const CHUNK_SIZE: u64 = 128 << 10;
+/// Maximum number of chunks queued for the network.
+const QUEUE: usize = 2;
+/// While a disk read is pending, one byte is sent at this interval to keep the connection open.
+const TRICKLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The transfer fails if the peer accepts no data for this long. Go etcd waits for the TCP timeout instead.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the peer may take to store the database snapshot and respond. Go etcd has no such timeout.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The shortest time for which the rate limiter sleeps.
+const MIN_SLEEP: Duration = Duration::from_millis(5);
+/// Timeout for reading the response body (Go etcd's `snapResponseReadTimeout`).
+const BODY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A handle to an outgoing database snapshot transfer. Dropping it aborts the transfer.
+pub(crate) struct Transfer {
+    term: u64,
+    ended: Arc<AtomicBool>,
+    task: AbortHandle,
+}
+
+impl Transfer {
+    /// Returns whether this transfer is still running and prevents a new one in `term`. A later term is never blocked, because the peer would ignore the older transfer.
+    pub fn blocks(&self, term: u64) -> bool {
+        self.term >= term && !self.ended.load(Ordering::Relaxed)
+    }
+
+    /// Starts sending a database snapshot. The result is reported to the local member.
+    pub fn begin(link: &Arc<Link>, message: Message, db: Arc<dyn DbSnapshotSource>) -> Transfer {
+        let (term, ended) = (message.term, Arc::<AtomicBool>::default());
+        link.meter.snapshot_sending.inc();
+        let guard = TransferGuard { link: link.clone(), ended: ended.clone(), db: Some(db) };
+        Transfer { term, ended, task: link.shared.spawn(send(guard, message)) }
+    }
+}
+
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// The state owned by a transfer's task. Dropping it releases the database snapshot and allows the next transfer.
+struct TransferGuard {
+    link: Arc<Link>,
+    ended: Arc<AtomicBool>,
+    db: Option<Arc<dyn DbSnapshotSource>>,
+}
+
+impl Drop for TransferGuard {
+    fn drop(&mut self) {
+        self.link.meter.snapshot_sending.dec();
+        self.ended.store(true, Ordering::Relaxed);
+        // Drop on a blocking thread, because releasing the last reference may close files.
+        let db = self.db.take();
+        drop(self.link.shared.runtime.spawn_blocking(move || drop(db)));
+    }
+}
+
+async fn send(guard: TransferGuard, message: Message) {
+    let link = guard.link.clone();
+    let Some(db) = guard.db.as_ref() else { return };
+    let result = exchange(&link, &message, db).await;
+    // Finish this transfer first, because the report may start the next one.
+    drop(guard);
+    match result {
+        Ok(()) => link.shared.local.report_snapshot(link.id, true),
+        Err(()) => {
+            link.shared.local.report_unreachable(link.id);
+            link.shared.local.report_snapshot(link.id, false);
+        }
+    }
+}
+
+async fn exchange(link: &Link, message: &Message, db: &Arc<dyn DbSnapshotSource>) -> Result<(), ()> {
+    let begin = Instant::now();
+    let url = link.picker.pick();
+    let (id, bytes, size) = (hex(link.id), db.len(), gocompat::format_bytes(db.len()));
+    let snapshot_index = message.snapshot.as_ref().map_or(0, |s| s.metadata.index);
+    tracing::info!(snapshot_index, remote_peer_id = id, bytes, size, "sending database snapshot");
+    match post(link, &url, message, db).await {
+        Ok(sent) => {
+            link.activate();
+            link.meter.sent_bytes.add(sent);
+            link.meter.snapshot_sent.inc();
+            link.meter.snapshot_send_time.observe(begin.elapsed());
+            tracing::info!(snapshot_index, remote_peer_id = id, bytes, size, "sent database snapshot");
+            Ok(())
+        }
+        Err(err) => {
+            tracing::warn!(snapshot_index, remote_peer_id = id, bytes, size, error = %err, "failed to send database snapshot");
+            on_failure(link, &url, &err);
+            Err(())
+        }
+    }
+}
+
+fn on_failure(link: &Link, url: &Url, err: &PostError) {
+    if *err == PostError::Removed {
+        link.shared.on_removed();
+    }
+    link.picker.unreachable(url);
+    link.deactivate("post", "sendMsgSnap", err);
+    link.meter.sent_failures.inc();
+    link.meter.snapshot_send_failures.inc();
+}
+
+/// Posts the message and the database snapshot, and returns the number of bytes sent.
+async fn post(link: &Link, url: &Url, message: &Message, db: &Arc<dyn DbSnapshotSource>) -> Result<usize, PostError> {
+    let mut head = BytesMut::new();
+    codec::put_message(&mut head, message);
+    if head.len() as u64 - 8 > SNAPSHOT_MESSAGE_MAX {
+        return Err(PostError::Other("snapshot message exceeds the 64 MiB that peers accept".to_owned()));
+    }
+    let sent = head.len() + usize::try_from(db.len()).unwrap_or(usize::MAX);
+    let (chunks, body) = mpsc::channel(QUEUE);
+    let mut client = HttpClient::new(link.shared.dialer.clone(), None, Some(WRITE_TIMEOUT));
+    let exchange = async {
+        let post = request(link, "/raft/snapshot", "application/octet-stream", OutgoingBody::Chunked(body));
+        let response = client.send(url, post).await?;
+        match timeout(BODY_TIMEOUT, check_post_response(link, url, response)).await {
+            Ok(checked) => checked,
+            Err(_) => Err(PostError::Other("timed out reading the snapshot response body".to_owned())),
+        }
+    };
+    let feeding = async {
+        feed(&chunks, head.freeze(), db, link.shared.snapshot_rate).await;
+        drop(chunks);
+        tokio::time::sleep(RESPONSE_TIMEOUT).await;
+    };
+    tokio::select! {
+        result = exchange => result.map(|()| sent),
+        () = feeding => Err(PostError::Other(format!("no response from peer within {} s of sending the snapshot", RESPONSE_TIMEOUT.as_secs()))),
+    }
+}
+
+/// Writes `head` and then the database snapshot to the request body, at no more than `rate` bytes per second.
+async fn feed(chunks: &mpsc::Sender<io::Result<Bytes>>, head: Bytes, db: &Arc<dyn DbSnapshotSource>, rate: u64) {
+    let mut limiter = RateLimiter::new(rate);
+    let mut withheld = head;
+    let mut offset = 0;
+    while offset < db.len() {
+        let len = CHUNK_SIZE.min(rate).max(1).min(db.len() - offset);
+        let mut reading = tokio::task::spawn_blocking({
+            let db = db.clone();
+            move || read(&*db, offset, len)
+        });
+        let read = loop {
+            match timeout(TRICKLE_INTERVAL, &mut reading).await {
+                Ok(read) => break read.unwrap_or_else(|e| Err(io::Error::other(e))),
+                Err(_) if withheld.len() > 1 => {
+                    if chunks.send(Ok(withheld.split_to(1))).await.is_err() {
+                        return;
+                    }
+                }
+                // No withheld bytes are left to send, so keep waiting for the disk.
+                Err(_) => {}
+            }
+        };
+        let failed = read.is_err();
+        let before = read.map(|next| std::mem::replace(&mut withheld, next));
+        if chunks.send(before).await.is_err() || failed {
+            return;
+        }
+        offset += len;
+        limiter.consume(len).await;
+    }
+    // If the receiver was dropped, the request has failed and reports its own error.
+    let _ = chunks.send(Ok(withheld)).await;
+}
+
+fn read(db: &dyn DbSnapshotSource, offset: u64, len: u64) -> io::Result<Bytes> {
+    let mut chunk = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+    db.read_at(offset, &mut chunk)?;
+    Ok(chunk.into())
+}
+
+/// Limits throughput to a number of bytes per second.
+struct RateLimiter {
+    rate: u64,
+    begin: Instant,
+    passed: u64,
+}
+
+impl RateLimiter {
+    fn new(rate: u64) -> RateLimiter {
+        RateLimiter { rate: rate.max(1), begin: Instant::now(), passed: 0 }
+    }
+
+    /// Records `len` bytes and sleeps if the sender is ahead of the rate. Falling behind does not allow a later burst.
+    async fn consume(&mut self, len: u64) {
+        self.passed = self.passed.saturating_add(len);
+        let due = Duration::from_micros(self.passed.saturating_mul(1_000_000) / self.rate);
+        let spent = self.begin.elapsed();
+        match due.checked_sub(spent) {
+            // Skip very short sleeps, which the timer's millisecond granularity would inflate.
+            Some(early) if early >= MIN_SLEEP => tokio::time::sleep(early).await,
+            Some(_) => {}
+            None => (self.begin, self.passed) = (Instant::now(), 0),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,362 @@
+//! Access control and routing for plain HTTP requests on the client port.
+//!
+//! ```text
+//! access (legacy paths, Host, CORS, OPTIONS) ─► /v3/… gateway, /version, /health …, /metrics, /debug/…
+//! ```
+
+use crate::response_body::Body;
+use crate::member_api::MemberApi;
+use crate::debug;
+use crate::dispatch::{ServerState, ConnectionInfo};
+use crate::gateway::{self, GatewayRequest, Source};
+use crate::health;
+use crate::metrics;
+use crate::spans::CallTracer;
+use bytes::Bytes;
+use http::header::{
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, HOST,
+    LOCATION, ORIGIN, SEC_WEBSOCKET_VERSION, X_CONTENT_TYPE_OPTIONS,
+};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
+use hyper::body::Incoming;
+use std::sync::Arc;
+
+pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
+/// Go etcd's error message for a gateway request whose client certificate has a common name (CVE-2018-16886).
+const COMMON_NAME_IGNORED: &str =
+    "CommonName of client sending a request against gateway will be ignored and not used as expected";
+
+/// The protocols and endpoints that a client listener serves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Protocols {
+    /// gRPC and HTTP on one port.
+    #[default]
+    All,
+    /// gRPC only: `--listen-client-urls` when HTTP has separate listeners.
+    Grpc,
+    /// HTTP only: `--listen-client-http-urls`.
+    Http,
+    /// Only the metrics and health endpoints, without access checks: `--listen-metrics-urls`.
+    Metrics,
+}
+
+/// Configuration of the HTTP endpoints and of request tracing.
+#[derive(Clone, Debug)]
+pub struct HttpConfig {
+    /// Whether the JSON gateway is served (`--enable-grpc-gateway`).
+    pub gateway: bool,
+    /// Allowed CORS origins (`--cors`). An empty list or `*` allows all.
+    pub cors: Vec<String>,
+    /// Allowed `Host` header values (`--host-whitelist`). An empty list or `*` allows all.
+    pub host_whitelist: Vec<String>,
+    /// Whether gRPC latency histograms are exported (`--metrics=extensive`).
+    pub extensive_metrics: bool,
+    /// Whether `/debug/pprof/` is served (`--enable-pprof` or the debug log level).
+    pub profiles: bool,
+    /// Whether `/debug/requests` and `/debug/events` are served (debug log level).
+    pub traces: bool,
+    /// Whether HTTP/2 request headers are printed to stderr (`GODEBUG=http2debug=2`).
+    pub log_headers: bool,
+    /// The tracer that creates spans for calls (`--enable-distributed-tracing`).
+    pub tracer: Option<Arc<dyn CallTracer>>,
+}
+
+impl Default for HttpConfig {
+    fn default() -> HttpConfig {
+        HttpConfig {
+            gateway: true,
+            cors: Vec::new(),
+            host_whitelist: Vec::new(),
+            extensive_metrics: false,
+            profiles: false,
+            traces: false,
+            log_headers: false,
+            tracer: None,
+        }
+    }
+}
+
+impl HttpConfig {
+    fn is_allowed(list: &[String], value: &str) -> bool {
+        list.is_empty() || list.iter().any(|known| known == "*" || known == value)
+    }
+
+    /// Returns the `Access-Control-Allow-Origin` value for a request, or `None` if its origin is not allowed.
+    fn allowed_origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
+        if HttpConfig::is_allowed(&self.cors, "*") {
+            return Some(HeaderValue::from_static("*"));
+        }
+        let origin = headers.get(ORIGIN)?;
+        HttpConfig::is_allowed(&self.cors, origin.to_str().ok()?).then(|| origin.clone())
+    }
+}
+
+/// Serves a plain HTTP request.
+pub(crate) async fn serve_http<M: MemberApi>(
+    server: Arc<ServerState<M>>,
+    protocols: Protocols,
+    conn: ConnectionInfo,
+    request: Request<Incoming>,
+) -> Response<Body> {
+    let path = unescape(request.uri().path(), false).unwrap_or_else(|| request.uri().path().to_owned());
+    if request.version() == Version::HTTP_2 && !conn.is_encrypted {
+        return error(
+            StatusCode::HTTP_VERSION_NOT_SUPPORTED,
+            "this port serves HTTP/1; gRPC is on --listen-client-urls",
+        );
+    }
+    if protocols == Protocols::Metrics {
+        if let Some(location) = canonical_location(request.uri()) {
+            return redirect(request.method(), location);
+        }
+        return match serve_monitoring(&server, &path, &request).await {
+            Some(response) => response,
+            None => not_found(),
+        };
+    }
+    let path = match path.strip_prefix("/v3beta/") {
+        Some(relative) => format!("/v3/{relative}"),
+        None => path,
+    };
+    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    if !conn.is_encrypted && !HttpConfig::is_allowed(&server.http.host_whitelist, host_name(host)) {
+        let response = error(StatusCode::MISDIRECTED_REQUEST, misdirected(host_name(host)));
+        Source::Http(request.into_body()).drain().await;
+        return response;
+    }
+    // Gateway calls authenticate only by token. Reject a certificate with a common name instead of silently ignoring it.
+    let has_common_name = conn.common_name.is_some_and(|name| !name.is_empty());
+    if has_common_name && server.http.gateway && path.starts_with("/v3/") && server.services.0.is_auth_enabled() {
+        Source::Http(request.into_body()).drain().await;
+        return error(StatusCode::BAD_REQUEST, COMMON_NAME_IGNORED);
+    }
+    let origin = server.http.allowed_origin(request.headers());
+    let mut response = if request.method() == Method::OPTIONS {
+        Response::new(Body::Empty)
+    } else if let Some(location) = canonical_location(request.uri()) {
+        let response = redirect(request.method(), location);
+        Source::Http(request.into_body()).drain().await;
+        response
+    } else {
+        let anonymous = ConnectionInfo { owner: conn.owner, ..ConnectionInfo::default() };
+        route(server, anonymous, path, request).await
+    };
+    if let Some(origin) = origin {
+        let response_headers = response.headers_mut();
+        response_headers.append(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"));
+        response_headers.append(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        let headers = HeaderValue::from_static("accept, content-type, authorization");
+        response_headers.append(ACCESS_CONTROL_ALLOW_HEADERS, headers);
+    }
+    response
+}
+
+async fn route<M: MemberApi>(
+    server: Arc<ServerState<M>>,
+    conn: ConnectionInfo,
+    path: String,
+    request: Request<Incoming>,
+) -> Response<Body> {
+    if server.http.gateway && path.starts_with("/v3/") {
+        if !gateway::is_upgrade(request.headers()) {
+            let (head, body) = request.into_parts();
+            let gateway_request = GatewayRequest { method: head.method, path, headers: head.headers, conn };
+            return gateway::serve(server, gateway_request, Source::Http(body)).await;
+        }
+        return gateway::upgrade(server, request, path, conn).unwrap_or_else(|code| {
+            let mut response = error(code, code.canonical_reason().unwrap_or_default());
+            response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
+            response
+        });
+    }
+    if let Some(response) = serve_monitoring(&server, &path, &request).await {
+        return response;
+    }
+    match path.as_str() {
+        "/v3" if server.http.gateway => redirect_to_directory(request.method(), "/v3/"),
+        "/version" if request.method() == Method::GET => version(&*server.services.0),
+        "/debug/vars" if request.method() == Method::GET => metrics::debug_vars(&server.services.0.stats().raft),
+        "/version" | "/debug/vars" => method_not_allowed(),
+        path if path.starts_with("/debug/") => debug::serve(&server.http, path, request).await,
+        _ => not_found(),
+    }
+}
+
+/// Serves the metrics and health endpoints, which a metrics listener also provides. Returns `None` for other paths.
+async fn serve_monitoring<M: MemberApi>(server: &Arc<ServerState<M>>, path: &str, request: &Request<Incoming>) -> Option<Response<Body>> {
+    if path == "/metrics" {
+        return Some(metrics::scrape(&*server.services.0, server.http.extensive_metrics, request.headers()));
+    }
+    let query = request.uri().query().unwrap_or_default();
+    let probe = health::Probe::parse(path, query)?;
+    Some(if request.method() == Method::GET { probe.run(&*server.services.0).await } else { method_not_allowed() })
+}
+
+fn version<M: MemberApi>(member: &M) -> Response<Body> {
+    let (cluster, storage) = member.versions();
+    let text =
+        format!(r#"{{"etcdserver":"{}","etcdcluster":"{cluster}","storage":"{storage}"}}"#, api::version::SERVER);
+    build_response(StatusCode::OK, JSON, text)
+}
+
+/// Redirects a directory path without its trailing slash to `directory`, as Go's `ServeMux` does.
+pub(crate) fn redirect_to_directory(method: &Method, directory: &'static str) -> Response<Body> {
+    redirect(method, HeaderValue::from_static(directory))
+}
+
+/// Returns where Go's `ServeMux` redirects a path with empty, `.` or `..` segments, or `None` if the path has none.
+/// Clients produce such paths by appending `/v3/...` to an endpoint that ends with a slash.
+fn canonical_location(uri: &Uri) -> Option<HeaderValue> {
+    let path = uri.path();
+    if !path.contains("//") && !path.contains("/.") {
+        return None;
+    }
+    let mut segments = Vec::new();
+    for segment in path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => drop(segments.pop()),
+            _ => segments.push(segment),
+        }
+    }
+    if path.ends_with('/') {
+        segments.push("");
+    }
+    let clean = Some(format!("/{}", segments.join("/"))).filter(|clean| clean != path)?;
+    // Browsers read a leading `/\` as the start of another host's URL.
+    let clean = clean.replace('\\', "%5C");
+    HeaderValue::try_from(uri.query().map_or_else(|| clean.clone(), |query| format!("{clean}?{query}"))).ok()
+}
+
+/// Responds as Go's `http.Redirect` does with status 307.
+fn redirect(method: &Method, location: HeaderValue) -> Response<Body> {
+    let mut response = match *method {
+        Method::GET | Method::HEAD => {
+            let html = HeaderValue::from_static("text/html; charset=utf-8");
+            let escapes = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&#34;"), ('\'', "&#39;")];
+            let link = String::from_utf8_lossy(location.as_bytes()).into_owned();
+            let link = escapes.into_iter().fold(link, |link, (from, to)| link.replace(from, to));
+            build_response(StatusCode::TEMPORARY_REDIRECT, html, format!("<a href=\"{link}\">Temporary Redirect</a>.\n\n"))
+        }
+        _ => Response::new(Body::Empty),
+    };
+    *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+    response.headers_mut().insert(LOCATION, location);
+    response
+}
+
+fn method_not_allowed() -> Response<Body> {
+    let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+    response
+}
+
+fn not_found() -> Response<Body> {
+    error(StatusCode::NOT_FOUND, "404 page not found")
+}
+
+/// Builds a plain text error response like Go's `http.Error`.
+pub(crate) fn error(code: StatusCode, text: impl std::fmt::Display) -> Response<Body> {
+    text_response(code, format!("{text}\n"))
+}
+
+/// Builds a plain text response with content type sniffing disabled.
+pub(crate) fn text_response(code: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
+    let mut response = build_response(code, TEXT, text);
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+pub(crate) fn build_response(code: StatusCode, content_type: HeaderValue, text: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::Text(text.into()));
+    *response.status_mut() = code;
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
+    response
+}
+
+/// Returns the host part of `host:port`, or the whole input if it has another form (Go etcd's `httputil.GetHostname`).
+fn host_name(value: &str) -> &str {
+    let name = match value.strip_prefix('[') {
+        Some(address) => address.split_once("]:").map(|(name, _)| name),
+        None => value.rsplit_once(':').map(|(name, _)| name).filter(|name| !name.contains(':')),
+    };
+    name.unwrap_or(value)
+}
+
+fn misdirected(host: &str) -> String {
+    format!(
+        "\netcd received your request, but the Host header was unrecognized.\n\n\
+         To fix this, choose one of the following options:\n\
+         - Enable TLS, then any HTTPS request will be allowed.\n\
+         - Add the hostname you want to use to the whitelist in settings.\n  \
+         - e.g. etcd --host-whitelist {}\n\n\
+         This requirement has been added to help prevent \"DNS Rebinding\" attacks (CVE-2018-5702).\n",
+        gocompat::quote(host)
+    )
+}
+
+/// Percent-decodes `text`, and also converts `+` to a space if `query` is set. Returns `None` for an invalid escape or invalid UTF-8.
+pub(crate) fn unescape(text: &str, query: bool) -> Option<String> {
+    let mut bytes = text.bytes();
+    let mut out = Vec::with_capacity(text.len());
+    while let Some(byte) = bytes.next() {
+        out.push(match byte {
+            b'%' => {
+                let mut digit = || char::from(bytes.next()?).to_digit(16);
+                let (high, low) = (digit()?, digit()?);
+                u8::try_from(high * 16 + low).ok()?
+            }
+            b'+' if query => b' ',
+            byte => byte,
+        });
+    }
+    String::from_utf8(out).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_name_strips_port() {
+        for (value, name) in
+            [("a.b:2379", "a.b"), ("a.b", "a.b"), ("[::1]:2379", "::1"), ("[::1]", "[::1]"), ("::1", "::1"), ("", "")]
+        {
+            assert_eq!(host_name(value), name);
+        }
+    }
+
+    #[test]
+    fn unclean_paths_are_redirected_within_the_host() {
+        let location = |uri| canonical_location(&Uri::from_static(uri));
+        for (uri, clean) in
+            [("//v3/kv/range", "/v3/kv/range"), ("/a/.././b//?x=//", "/b/?x=//"), ("/..", "/"), ("//", "/")]
+        {
+            assert_eq!(location(uri).unwrap(), clean);
+        }
+        assert_eq!(location("//\\example.com").unwrap(), "/%5Cexample.com");
+        assert_eq!(location("/.well-known/"), None);
+    }
+
+    #[test]
+    fn unescape_decodes_percent_escapes() {
+        assert_eq!(unescape("/v3/kv/r%61nge+", false).as_deref(), Some("/v3/kv/range+"));
+        assert_eq!(unescape("a+b%2B", true).as_deref(), Some("a b+"));
+        for bad in ["%", "%4", "%4g", "%ff"] {
+            assert_eq!(unescape(bad, true), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn cors_allows_only_listed_origins() {
+        let mut config = HttpConfig { cors: vec!["http://a".into()], ..HttpConfig::default() };
+        let from = |origin: &'static str| HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(origin))]);
+        assert_eq!(config.allowed_origin(&from("http://a")).unwrap(), "http://a");
+        assert_eq!(config.allowed_origin(&from("http://b")), None);
+        assert_eq!(config.allowed_origin(&HeaderMap::new()), None);
+        config.cors.push("*".into());
+        assert_eq!(config.allowed_origin(&from("http://b")).unwrap(), "*");
+    }
+}

@@ -1,0 +1,81 @@
+//! Helpers shared by the gRPC services, and the handlers of RangeStream, Snapshot and Watch.
+
+use crate::response_body::{Body, StreamEncoder, StreamOptions};
+use crate::member_api::{ResponseReceiver, Caller, MemberApi};
+use crate::budget::Account;
+use crate::messages::MessageReader;
+use crate::spans::{self, WatchSpans};
+use crate::streams::{WatchResponseStream, forward};
+use api::pb::etcdserverpb as pb;
+use futures_util::TryStreamExt as _;
+use prost::Message as _;
+use member::{Request, Response};
+use std::sync::Arc;
+use tokio::sync::oneshot;
+use tonic::Status;
+
+/// The gRPC service implementations for one member.
+pub(crate) struct Services<M>(pub Arc<M>);
+
+impl<M> Clone for Services<M> {
+    fn clone(&self) -> Self {
+        Services(self.0.clone())
+    }
+}
+
+/// Converts an etcd error to a gRPC status.
+pub(crate) fn status(e: &api::Error) -> Status {
+    Status::new(tonic::Code::from_i32(e.code() as i32), e.message())
+}
+
+/// Returns the status for a response whose type does not match its request, which indicates a bug.
+pub(crate) fn unexpected(response: &Response) -> Status {
+    Status::internal(format!("unexpected response type from the member: {response:?}"))
+}
+
+impl<M: MemberApi> Services<M> {
+    /// Sends a request to the member, within a child span if the call is sampled.
+    pub fn call(&self, mut caller: Caller, request: Request) -> ResponseReceiver {
+        match caller.span.take().and_then(|parent| spans::request_span(&*parent, &request)) {
+            Some(span) => spans::end_on_response(span, self.0.call(caller, request)),
+            None => self.0.call(caller, request),
+        }
+    }
+
+    pub async fn request(&self, caller: Caller, request: Request) -> Result<Response, api::Error> {
+        match self.call(caller, request).await.unwrap_or(Err(api::Error::Stopped))? {
+            Response::LargeRange(mut encoded) => {
+                let range = pb::RangeResponse::decode(encoded.take(usize::MAX).as_slice());
+                range.map(Response::Range).map_err(|e| api::Error::Other(e.to_string().into()))
+            }
+            response => Ok(response),
+        }
+    }
+
+    pub fn range_stream(&self, caller: Caller, request: pb::RangeRequest, options: StreamOptions) -> Body {
+        let span = caller.span.as_deref().map(|parent| spans::range_span(parent, "range_streaming", &request));
+        // The closure owns the span, which therefore ends with the stream.
+        let failed = move |e: api::Error| {
+            if let Some(span) = &span {
+                span.record_error(e.message());
+            }
+            status(&e)
+        };
+        StreamEncoder::body(self.0.range_stream(caller, request, options.claim.owner().clone()).map_err(failed), options)
+    }
+
+    pub fn snapshot(&self, caller: Caller, _: pb::SnapshotRequest, options: StreamOptions) -> Body {
+        StreamEncoder::body(self.0.snapshot(caller).map_err(|e| status(&e)), options)
+    }
+
+    pub fn watch(&self, caller: Caller, requests: MessageReader, options: StreamOptions) -> Body {
+        let spans = caller.span.clone().map(|parent| WatchSpans::new(parent, Account::new(requests.owner())));
+        let stream = self.0.watch(caller);
+        let (failed, failure) = oneshot::channel();
+        let ledger = crate::watch_ledger::WatchLedger::new(requests.owner());
+        let responses = WatchResponseStream::new(stream.responses, stream.taken, failure, ledger.clone());
+        // Read requests in a separate task, so that they are processed even while the client is not reading responses.
+        tokio::spawn(forward(requests, stream.requests, failed, ledger, spans.clone()));
+        StreamEncoder::with_encoder(responses.traced(spans), crate::streams::ResponseBatch::append, |_| false, options)
+    }
+}

@@ -1,0 +1,247 @@
+//! Name constraints (RFC 5280, section 4.2.1.10), as Go applies them.
+//!
+//! Constraints cover the subject alternative names of every certificate below the CA. They do not cover the subject.
+
+use super::Certificate;
+use super::der::{Reader, constructed};
+use super::extensions::{AltNames, DNS, EMAIL, IP, URI, ascii, ip};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// The name constraints of one CA.
+#[derive(Debug)]
+pub(crate) struct NameConstraints {
+    permitted: Subtrees,
+    excluded: Subtrees,
+}
+
+#[derive(Debug, Default)]
+struct Subtrees {
+    dns: Domains,
+    networks: Vec<Network>,
+    mailboxes: BTreeSet<Mailbox>,
+    email_domains: Domains,
+    uri_domains: Domains,
+    /// Whether there are constraints on other forms of names, such as directory names.
+    has_unknown: bool,
+}
+
+/// Checks every certificate in `chain`, which starts with the leaf, against the constraints of those above it.
+///
+/// # Errors
+/// Returns Go's description of the first violation.
+pub(super) fn check_chain(chain: &[&Certificate]) -> Result<(), String> {
+    for (position, certificate) in chain.iter().enumerate() {
+        let Some(names) = &certificate.extensions.alt_names else { continue };
+        for constraints in chain[position + 1..].iter().filter_map(|ca| ca.extensions.name_constraints.as_ref()) {
+            constraints.check(names)?;
+        }
+    }
+    Ok(())
+}
+
+impl NameConstraints {
+    pub(super) fn parse(mut value: Reader<'_>) -> Option<NameConstraints> {
+        let mut fields = value.sequence()?;
+        let permitted = fields.optional(constructed(0))?.unwrap_or_default();
+        let excluded = fields.optional(constructed(1))?.unwrap_or_default();
+        if !value.is_empty() || !fields.is_empty() || (permitted.is_empty() && excluded.is_empty()) {
+            return None;
+        }
+        Some(NameConstraints { permitted: Subtrees::parse(permitted)?, excluded: Subtrees::parse(excluded)? })
+    }
+
+    /// Returns whether all constraints can be enforced.
+    pub(super) fn is_understood(&self) -> bool {
+        !self.permitted.has_unknown && !self.excluded.has_unknown
+    }
+
+    fn check(&self, names: &AltNames) -> Result<(), String> {
+        let NameConstraints { permitted, excluded } = self;
+        let uri_domains = names.uris.iter().map(|uri| uri.domain()).collect::<Result<Vec<_>, _>>()?;
+        let mailbox =
+            |email| Mailbox::parse(email).ok_or_else(|| format!("cannot parse rfc822Name {}", gocompat::quote(email)));
+        let mailboxes = names.emails.iter().map(|email| mailbox(email)).collect::<Result<Vec<_>, _>>()?;
+
+        for ip in &names.ips {
+            let find = |subtrees: &Subtrees| subtrees.networks.iter().find(|net| net.contains(*ip)).map(Network::text);
+            let is_permitted = permitted.networks.is_empty() || find(permitted).is_some();
+            decide("IP address", &ip.to_canonical().to_string(), is_permitted, find(excluded).as_deref())?;
+        }
+        for name in &names.dns {
+            if !is_domain(name) {
+                return Err(format!("x509: cannot parse dnsName {}", gocompat::quote(name)));
+            }
+            decide("DNS name", name, permitted.dns.permits(name), excluded.dns.exclusion(name))?;
+        }
+        for (uri, domain) in names.uris.iter().zip(uri_domains) {
+            if !is_domain(domain) {
+                return Err(format!("x509: internal error: URI SAN {} failed to parse", gocompat::quote(&uri.text)));
+            }
+            decide("URI", &uri.text, permitted.uri_domains.permits(domain), excluded.uri_domains.exclusion(domain))?;
+        }
+        for mailbox in &mailboxes {
+            let text = format!("{}@{}", mailbox.local, mailbox.domain);
+            let is_permitted = (permitted.mailboxes.is_empty() && permitted.email_domains.is_empty())
+                || permitted.mailboxes.contains(mailbox)
+                || permitted.email_domains.find(&mailbox.domain).is_some();
+            let exclusion = excluded.mailboxes.contains(mailbox).then_some(&*text);
+            let exclusion = exclusion.or_else(|| excluded.email_domains.exclusion(&mailbox.domain));
+            decide("email address", &text, is_permitted, exclusion)?;
+        }
+        Ok(())
+    }
+}
+
+fn decide(kind: &str, name: &str, is_permitted: bool, exclusion: Option<&str>) -> Result<(), String> {
+    match (is_permitted, exclusion) {
+        (true, None) => Ok(()),
+        (false, _) => Err(format!("{kind} {} is not permitted by any constraint", gocompat::quote(name))),
+        (true, Some(by)) => Err(format!("{kind} {} is excluded by constraint {}", gocompat::quote(name), gocompat::quote(by))),
+    }
+}
+
+impl Subtrees {
+    fn parse(list: Reader<'_>) -> Option<Subtrees> {
+        let mut subtrees = Subtrees::default();
+        for (tag, base) in list.repeat(|list| list.sequence()?.any())? {
+            match tag {
+                DNS => subtrees.dns.insert(ascii(base)?)?,
+                IP => subtrees.networks.push(Network::parse(base)?),
+                EMAIL if base.contains(&b'@') => {
+                    subtrees.mailboxes.insert(Mailbox::parse(ascii(base)?)?);
+                }
+                EMAIL => subtrees.email_domains.insert(ascii(base)?)?,
+                URI => subtrees.uri_domains.insert(ascii(base).filter(|base| base.parse::<IpAddr>().is_err())?)?,
+                _ => subtrees.has_unknown = true,
+            }
+        }
+        Some(subtrees)
+    }
+}
+
+/// Returns whether `name` is empty or consists of non-empty labels of visible ASCII characters.
+pub(super) fn is_domain(name: &str) -> bool {
+    name.is_empty() || name.split('.').all(|label| !label.is_empty() && label.bytes().all(|b| b.is_ascii_graphic()))
+}
+
+/// Domain constraints. `example.com` covers that name and its subdomains, `.example.com` only the subdomains, and the
+/// empty string every name.
+#[derive(Debug, Default)]
+struct Domains {
+    /// The constraints as written, keyed by their lower-case form.
+    constraints: BTreeMap<String, String>,
+    /// The constraints in lower case, keyed by what follows their first label.
+    by_parent: BTreeMap<String, String>,
+}
+
+impl Domains {
+    /// Adds a constraint, or returns `None` if it is malformed.
+    fn insert(&mut self, constraint: &str) -> Option<()> {
+        if constraint == "." || !is_domain(constraint.strip_prefix('.').unwrap_or(constraint)) {
+            return None;
+        }
+        let lower = constraint.to_ascii_lowercase();
+        if let Some((_, parent)) = lower.split_once('.') {
+            self.by_parent.insert(parent.to_owned(), lower.clone());
+        }
+        self.constraints.insert(lower, constraint.to_owned());
+        Some(())
+    }
+
+    fn is_empty(&self) -> bool {
+        self.constraints.is_empty()
+    }
+
+    /// Returns the widest constraint that covers `name`.
+    fn find(&self, name: &str) -> Option<&str> {
+        let name = name.to_ascii_lowercase();
+        let boundaries = name.rmatch_indices('.').flat_map(|(dot, _)| [dot + 1, dot]);
+        let mut starts = std::iter::once(name.len()).chain(boundaries).chain([0]);
+        starts.find_map(|start| self.constraints.get(&name[start..])).map(String::as_str)
+    }
+
+    fn permits(&self, name: &str) -> bool {
+        self.is_empty() || self.find(name).is_some()
+    }
+
+    /// Returns the constraint that excludes `name`. A wildcard is excluded if any name that it matches is.
+    fn exclusion(&self, name: &str) -> Option<&str> {
+        self.find(name).or_else(|| {
+            let (_, parent) = name.strip_prefix('*')?.split_once('.')?;
+            self.by_parent.get(&parent.to_ascii_lowercase()).map(String::as_str)
+        })
+    }
+}
+
+/// An IP address range.
+#[derive(Debug)]
+struct Network {
+    address: IpAddr,
+    /// The number of trailing bits that may differ from `address`.
+    host_bits: u32,
+}
+
+impl Network {
+    /// Parses an address followed by a mask of the same length.
+    fn parse(bytes: &[u8]) -> Option<Network> {
+        let (address, mask) = bytes.split_at(bytes.len() / 2);
+        let (address, mask) = (ip(address)?, ip(mask)?);
+        let host_bits = width(mask) - bits(mask).count_ones();
+        let is_contiguous = bits(mask).trailing_zeros() >= host_bits;
+        (is_contiguous && address.is_ipv4() == mask.is_ipv4()).then_some(Network { address, host_bits })
+    }
+
+    /// An IPv4-mapped address is only in ranges that are themselves IPv4-mapped.
+    fn contains(&self, ip: IpAddr) -> bool {
+        let family = |ip: IpAddr| (ip.is_ipv4(), ip.to_canonical().is_ipv4());
+        family(ip) == family(self.address) && (bits(ip) ^ bits(self.address)).unbounded_shr(self.host_bits) == 0
+    }
+
+    fn text(&self) -> String {
+        let address = self.address.to_canonical();
+        format!("{address}/{}", width(address).saturating_sub(self.host_bits))
+    }
+}
+
+fn bits(ip: IpAddr) -> u128 {
+    match ip {
+        IpAddr::V4(ip) => ip.to_bits().into(),
+        IpAddr::V6(ip) => ip.to_bits(),
+    }
+}
+
+fn width(ip: IpAddr) -> u32 {
+    if ip.is_ipv4() { 32 } else { 128 }
+}
+
+/// An email address (RFC 2821, section 4.1.2).
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Mailbox {
+    /// The part before the `@`, with quotes and escapes removed.
+    local: String,
+    /// The part after the `@`, in lower case.
+    domain: String,
+}
+
+impl Mailbox {
+    fn parse(text: &str) -> Option<Mailbox> {
+        let is_quoted = text.starts_with('"');
+        let mut rest = text[usize::from(is_quoted)..].chars();
+        let mut local = String::new();
+        loop {
+            local.push(match (rest.next()?, is_quoted) {
+                ('@', false) => break,
+                ('"', true) if rest.next()? == '@' => break,
+                ('\\', false) => rest.next()?,
+                ('\\', true) => rest.next().filter(|c| !"\0\n\r".contains(*c))?,
+                (c, false) if c.is_ascii_alphanumeric() || "!#$%&'*+-/=?^_`{|}~.".contains(c) => c,
+                (c, true) if !"\0\t\n\r\"".contains(c) => c,
+                _ => return None,
+            });
+        }
+        let domain = rest.as_str();
+        let is_valid = (is_quoted || !local.split('.').any(str::is_empty)) && is_domain(domain);
+        is_valid.then(|| Mailbox { local, domain: domain.to_ascii_lowercase() })
+    }
+}

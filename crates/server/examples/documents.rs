@@ -1,0 +1,25 @@
+//! Regenerates the documents that are derived from the flag table, for `xtask docs`. With `--check`, only reports stale files.
+
+use server::config::documents::DOCUMENTS;
+use std::path::Path;
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    let check = std::env::args().nth(1).as_deref() == Some("--check");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let mut stale = false;
+    for (path, generate) in DOCUMENTS {
+        let generated = generate();
+        if std::fs::read_to_string(root.join(path)).ok().as_ref() == Some(&generated) {
+            continue;
+        }
+        if check {
+            eprintln!("{path} is stale: run `cargo run -p oxetcd-xtask -- docs`");
+            stale = true;
+        } else if let Err(e) = std::fs::write(root.join(path), generated) {
+            eprintln!("{path}: {e}");
+            stale = true;
+        }
+    }
+    if stale { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}

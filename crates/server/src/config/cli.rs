@@ -1,0 +1,385 @@
+//! Builds a [`Config`] from the command line and the environment, with Go's flag syntax and etcd's precedence rules.
+//!
+//! Flags are parsed first, and `--version`, `--help` or an unknown flag returns early. If a configuration file is given, it replaces flags and environment variables. Otherwise each setting comes from its flag or its environment variable. Setting both is an error.
+
+use super::removed::{REMOVED, Removed, Sources, not_applied};
+use super::table::{Config, FLAGS, Flag, IGNORED};
+use super::{RAFT_TIMEOUT_MIN, defaults, yaml};
+use crate::logging::{Level, LogRecord};
+use gocompat::{NumberError, quote};
+use std::collections::{BTreeMap, BTreeSet};
+
+const CONFLICT: &str = "conflicting environment variable is shadowed by corresponding command-line flag (either unset \
+                        environment variable or disable flag))";
+const V2_DEPRECATION: &str = "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is \
+                              enforced, ignoring user input.";
+const MAX_SNAPSHOTS: &str = "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.";
+
+/// The action that the command line selects.
+#[derive(Debug)]
+pub enum Invocation {
+    Version,
+    Help,
+    /// Invalid command line. The message goes to stderr and the exit code is 2.
+    UsageError(String),
+    Run(Box<LoadedConfig>),
+}
+
+/// Settings as loaded, not yet validated.
+#[derive(Debug)]
+pub struct LoadedConfig {
+    pub config: Config,
+    /// Records to log once the logger is initialized.
+    pub logs: Vec<LogRecord>,
+    /// The error that prevents startup, if any.
+    pub failure: Option<LoadError>,
+}
+
+/// An error from loading the configuration. The exit code is 1, except for `Usage`.
+#[derive(Debug, PartialEq, Eq)]
+pub enum LoadError {
+    /// An invalid setting, logged as `failed to verify flags`.
+    Verify(String),
+    /// A flag and its environment variable are both set. Logged at fatal level with the variable's name.
+    Conflict { variable: String },
+    /// An error that is printed to stderr verbatim, such as an invalid URL list in the configuration file.
+    Print(String),
+    /// An error that is printed to stderr with the usage text. The exit code is 2.
+    Usage(String),
+}
+
+impl LoadError {
+    /// Log message for a flag that is set together with its environment variable.
+    pub const CONFLICT: &str = CONFLICT;
+}
+
+/// The parsed command line, before the environment and the configuration file are applied.
+struct CommandLine {
+    config: Config,
+    given: BTreeSet<&'static str>,
+    /// Values of the flags that etcd 3.7 removed, by name.
+    removed: BTreeMap<&'static str, String>,
+    config_file: String,
+    logs: Vec<LogRecord>,
+    version: bool,
+    rest: Vec<String>,
+}
+
+/// Loads the configuration from the arguments (without the program name) and the environment.
+pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
+    let line = match parse_args(args) {
+        Ok(line) => line,
+        Err(invocation) => return *invocation,
+    };
+    let CommandLine { config, given, removed, mut config_file, mut logs, version, rest } = line;
+    let mut loaded = LoadedConfig { config, logs: Vec::new(), failure: None };
+    if let Some(extra) = rest.first() {
+        loaded.failure = Some(LoadError::Verify(format!("{} is not a valid flag", quote(extra))));
+        return Invocation::Run(Box::new(loaded));
+    }
+    if version {
+        return Invocation::Version;
+    }
+    let variables: BTreeMap<&str, &str> = env.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
+    if config_file.is_empty() {
+        config_file = variables.get("ETCD_CONFIG_FILE").copied().unwrap_or_default().to_owned();
+    }
+    let result = if config_file.is_empty() {
+        from_flags_and_env(&mut loaded.config, &given, &removed, &variables, &mut logs)
+    } else {
+        let result = from_file(&mut loaded.config, &config_file, &mut logs);
+        logs.extend(ignored_settings_warning(given.iter().chain(removed.keys()).copied(), &variables));
+        result
+    };
+    loaded.failure = result.err();
+    loaded.logs = logs;
+    Invocation::Run(Box::new(loaded))
+}
+
+fn parse_args(args: &[String]) -> Result<CommandLine, Box<Invocation>> {
+    let mut line = CommandLine {
+        config: Config::default(),
+        given: BTreeSet::new(),
+        removed: BTreeMap::new(),
+        config_file: String::new(),
+        logs: Vec::new(),
+        version: false,
+        rest: Vec::new(),
+    };
+    let mut args_iter = args.iter();
+    while let Some(arg) = args_iter.next() {
+        let name = match arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) {
+            None => {
+                line.rest.push(arg.clone());
+                break;
+            }
+            Some("") if arg == "-" => {
+                line.rest.push(arg.clone());
+                break;
+            }
+            Some("") => break,
+            Some(name) => name,
+        };
+        if name.starts_with('-') || name.starts_with('=') {
+            return Err(usage_error(format!("bad flag syntax: {arg}")));
+        }
+        let (name, value) = match name.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (name, None),
+        };
+        match name {
+            "version" => line.version = bool_value(name, value)?,
+            "config-file" => line.config_file = text_value(name, value, &mut args_iter)?.to_owned(),
+            _ if IGNORED.contains(&name) => {
+                let text = "flag is no longer supported";
+                line.logs.push(LogRecord::new(Level::Warn, text).with_str("flag-name", name));
+            }
+            "h" | "help" => return Err(Box::new(Invocation::Help)),
+            _ => match Removed::lookup(name) {
+                Some(removed) => drop(line.removed.insert(removed.name, removed_value(removed, value, &mut args_iter)?)),
+                None => parse_flag(&mut line, name, value, &mut args_iter)?,
+            },
+        }
+    }
+    line.rest.extend(args_iter.cloned());
+    Ok(line)
+}
+
+fn parse_flag<'a>(
+    line: &mut CommandLine,
+    name: &str,
+    value: Option<&'a str>,
+    args_iter: &mut impl Iterator<Item = &'a String>,
+) -> Result<(), Box<Invocation>> {
+    let Some(flag) = Flag::lookup(name) else {
+        return Err(usage_error(format!("flag provided but not defined: -{name}")));
+    };
+    if flag.is_bool() {
+        let text = if bool_value(name, value)? { "true" } else { "false" };
+        flag.set(&mut line.config, text).map_err(usage_error)?;
+    } else {
+        let text = text_value(name, value, args_iter)?;
+        flag.set(&mut line.config, text).map_err(|reason| invalid_value(name, text, &reason))?;
+    }
+    line.given.insert(flag.name);
+    Ok(())
+}
+
+/// Reads and checks the value of a flag that etcd 3.7 removed.
+fn removed_value<'a>(
+    removed: &Removed,
+    value: Option<&'a str>,
+    args_iter: &mut impl Iterator<Item = &'a String>,
+) -> Result<String, Box<Invocation>> {
+    let name = removed.name;
+    let text = match removed.is_bool() {
+        true => bool_value(name, value)?.to_string(),
+        false => text_value(name, value, args_iter)?.to_owned(),
+    };
+    if removed.is_unsupported(&text) {
+        return Err(usage_error(format!("flag provided but not defined: -{name}\n{}", removed.advice())));
+    }
+    removed.check(&text).map_err(|reason| invalid_value(name, &text, &reason))?;
+    Ok(text)
+}
+
+fn invalid_value(name: &str, text: &str, reason: &str) -> Box<Invocation> {
+    let hint = match (name, text) {
+        ("v2-deprecation", "not-yet") => "\nthe v2 store was removed in etcd 3.6; leave this flag out",
+        _ => "",
+    };
+    usage_error(format!("invalid value {} for flag -{name}: {reason}{hint}", quote(text)))
+}
+
+fn usage_error(text: String) -> Box<Invocation> {
+    Box::new(Invocation::UsageError(text))
+}
+
+fn bool_value(name: &str, value: Option<&str>) -> Result<bool, Box<Invocation>> {
+    match value {
+        None => Ok(true),
+        Some(text) => gocompat::parse_bool(text).map_err(|e: NumberError| {
+            usage_error(format!("invalid boolean value {} for -{name}: {}", quote(text), e.flag_text()))
+        }),
+    }
+}
+
+fn text_value<'a>(
+    name: &str,
+    value: Option<&'a str>,
+    args_iter: &mut impl Iterator<Item = &'a String>,
+) -> Result<&'a str, Box<Invocation>> {
+    match value {
+        Some(text) => Ok(text),
+        None => args_iter.next().map(String::as_str).ok_or_else(|| usage_error(format!("flag needs an argument: -{name}"))),
+    }
+}
+
+/// Returns the name of the environment variable for a flag.
+pub fn flag_to_env(flag: &str) -> String {
+    format!("ETCD_{}", flag.to_ascii_uppercase().replace('-', "_"))
+}
+
+fn from_flags_and_env(
+    config: &mut Config,
+    given: &BTreeSet<&'static str>,
+    removed: &BTreeMap<&'static str, String>,
+    variables: &BTreeMap<&str, &str>,
+    logs: &mut Vec<LogRecord>,
+) -> Result<(), LoadError> {
+    let mut used: BTreeSet<&'static str> = given.clone();
+    let result = from_env(config, given, variables, logs, &mut used);
+    check_env(given, variables, &used, logs)?;
+    result?;
+    let mut sources = Sources::default();
+    for name in &used {
+        sources.record(name, if given.contains(name) { format!("--{name}") } else { flag_to_env(name) });
+    }
+    for old in REMOVED {
+        let variable = flag_to_env(old.name);
+        if let Some(value) = removed.get(old.name) {
+            logs.push(sources.apply_removed(config, old, &format!("--{}", old.name), value).map_err(LoadError::Verify)?);
+        }
+        if let Some(value) = variables.get(variable.as_str()).filter(|value| !value.is_empty()) {
+            logs.push(sources.apply_removed(config, old, &variable, value).unwrap_or_else(not_applied));
+        }
+    }
+    raise_timeouts(config, logs);
+    warn_deprecated(config, |flag| used.contains(flag), logs);
+    if config.discovery_fallback == "proxy" {
+        return Err(LoadError::Verify(
+            "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"".into(),
+        ));
+    }
+    // Like Go etcd, check the values, so that an empty variable does not enable discovery.
+    let uses_discovery = !config.discovery_srv.is_empty()
+        || !config.discovery_srv_name.is_empty()
+        || !config.discovery_endpoints.is_empty();
+    if uses_discovery && !used.contains("initial-cluster") {
+        config.initial_cluster.clear();
+    }
+    if used.contains("listen-client-urls") && !used.contains("advertise-client-urls") {
+        // `validate` reports the missing `--advertise-client-urls`.
+        config.advertise_client_urls.clear();
+    }
+    defaults::fill(config, logs);
+    Ok(())
+}
+
+/// Warns about deprecated settings. Their flags and file keys have the same names, so `is_given` may check either.
+fn warn_deprecated(config: &Config, is_given: impl Fn(&str) -> bool, logs: &mut Vec<LogRecord>) {
+    for (name, text) in [("max-snapshots", MAX_SNAPSHOTS), ("v2-deprecation", V2_DEPRECATION)] {
+        if is_given(name) {
+            logs.push(LogRecord::new(Level::Warn, text));
+        }
+    }
+    if config.drops_v2_data() {
+        let text =
+            "oxetcd does not ignore this value of --v2-deprecation: any v2 keys in the data directory are discarded";
+        logs.push(LogRecord::new(Level::Warn, text));
+    }
+}
+
+/// Raises the peer connection timeouts to their minimum, because shorter ones would drop connections on every brief stall.
+fn raise_timeouts(config: &mut Config, logs: &mut Vec<LogRecord>) {
+    let timeouts =
+        [("raft-read-timeout", &mut config.raft_read_timeout), ("raft-write-timeout", &mut config.raft_write_timeout)];
+    for (name, timeout) in timeouts {
+        if *timeout < RAFT_TIMEOUT_MIN {
+            *timeout = RAFT_TIMEOUT_MIN;
+            let text = format!("{name} increased to minimum value: {}", gocompat::format_duration(RAFT_TIMEOUT_MIN));
+            logs.push(LogRecord::new(Level::Info, &text));
+        }
+    }
+}
+
+fn from_env(
+    config: &mut Config,
+    given: &BTreeSet<&'static str>,
+    variables: &BTreeMap<&str, &str>,
+    logs: &mut Vec<LogRecord>,
+    used: &mut BTreeSet<&'static str>,
+) -> Result<(), LoadError> {
+    let mut flags: Vec<&'static Flag> = FLAGS.iter().filter(|f| !f.name.is_empty()).collect();
+    flags.sort_by_key(|f| f.name);
+    let mut failure = None;
+    for flag in flags {
+        let variable = flag_to_env(flag.name);
+        let value = variables.get(variable.as_str()).copied().unwrap_or_default();
+        if given.contains(flag.name) || value.is_empty() {
+            continue;
+        }
+        used.insert(flag.name);
+        match flag.set(config, value) {
+            // Like Go etcd, report the last invalid variable.
+            Err(reason) => failure = Some(format!("invalid value {} for {variable}: {reason}", quote(value))),
+            Ok(()) => {
+                let redacted = grpc::redact_flag_value(flag.name, value);
+                let record = LogRecord::new(Level::Info, "recognized and used environment variable");
+                logs.push(record.with_str("variable-name", &variable).with_str("variable-value", &redacted));
+            }
+        }
+    }
+    failure.map_or(Ok(()), |text| Err(LoadError::Verify(text)))
+}
+
+fn check_env(
+    given: &BTreeSet<&'static str>,
+    variables: &BTreeMap<&str, &str>,
+    used: &BTreeSet<&'static str>,
+    logs: &mut Vec<LogRecord>,
+) -> Result<(), LoadError> {
+    let shadowed: BTreeSet<String> = given.iter().map(|f| flag_to_env(f)).collect();
+    let removed = REMOVED.iter().map(|removed| &removed.name);
+    let known: BTreeSet<String> = used.iter().chain(IGNORED).chain(removed).copied().map(flag_to_env).collect();
+    for (name, value) in variables {
+        if shadowed.contains(*name) {
+            return Err(LoadError::Conflict { variable: (*name).to_owned() });
+        }
+        if !name.starts_with("ETCD_") || known.contains(*name) {
+            continue;
+        }
+        if *name == "ETCD_VERSION" {
+            let record = LogRecord::new(Level::Warn, "cannot set special environment variable");
+            logs.push(record.with_str("key", name).with_str("value", value));
+        } else {
+            let record = LogRecord::new(Level::Warn, "unrecognized environment variable");
+            // Do not log the value, which may be a secret: some container images set `ETCD_ROOT_PASSWORD`.
+            logs.push(record.with_str("environment-variable", name));
+        }
+    }
+    Ok(())
+}
+
+/// Returns a warning that names the flags and variables that have no effect because a configuration file is used.
+fn ignored_settings_warning<'a>(flags: impl Iterator<Item = &'a str>, variables: &BTreeMap<&str, &str>) -> Option<LogRecord> {
+    let flags = flags.filter(|name| !matches!(*name, "raft-read-timeout" | "raft-write-timeout"));
+    let names = FLAGS.iter().map(|flag| flag.name).chain(REMOVED.iter().map(|removed| removed.name));
+    let is_set = |variable: &String| variables.get(variable.as_str()).is_some_and(|value| !value.is_empty());
+    let set = names.filter(|name| !name.is_empty()).map(flag_to_env).filter(is_set);
+    let ignored: Vec<String> = flags.map(|name| format!("--{name}")).chain(set).collect();
+    let message = "ignoring flags and environment variables because a configuration file is used; move them into it";
+    (!ignored.is_empty()).then(|| LogRecord::new(Level::Warn, message).with("ignored", ignored))
+}
+
+fn from_file(config: &mut Config, path: &str, logs: &mut Vec<LogRecord>) -> Result<(), LoadError> {
+    let text = "loaded server configuration, other configuration command line flags and environment variables will be \
+                ignored if provided";
+    logs.push(LogRecord::new(Level::Info, text).with_str("path", path));
+    // As in Go etcd, these two timeout flags apply even when a configuration file is used.
+    let (read, write) = (config.raft_read_timeout, config.raft_write_timeout);
+    *config = Config { raft_read_timeout: read, raft_write_timeout: write, ..Config::default() };
+    let bytes = std::fs::read_to_string(path).map_err(|e| {
+        // A directory can be opened; only reading it fails.
+        let operation = if e.kind() == std::io::ErrorKind::IsADirectory { "read" } else { "open" };
+        LoadError::Verify(format!("{operation} {path}: {}", gocompat::format_os_error(&e)))
+    })?;
+    let given = yaml::read_with_sources(&bytes, config, logs)?;
+    warn_deprecated(config, |flag| given.contains(flag), logs);
+    let uses_discovery = !config.discovery_srv.is_empty() || !config.discovery_endpoints.is_empty();
+    if uses_discovery && config.initial_cluster == super::table::DEFAULT_INITIAL_CLUSTER {
+        config.initial_cluster.clear();
+    }
+    defaults::fill(config, logs);
+    Ok(())
+}

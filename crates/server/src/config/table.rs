@@ -1,0 +1,414 @@
+//! The table of all server settings. The fields of [`Config`], the flags, the `ETCD_*` variables, the configuration file keys, the defaults and `--help` are all derived from it.
+//!
+//! Each row is `field: Kind, "flag", "default", "key.in.file", "help";`. An empty flag name marks a setting that exists only in the file. An empty key marks a setting that Go etcd does not read from the file.
+
+use super::gates::FeatureGates;
+use super::url::Url;
+use gocompat::{NumberError, quote};
+use std::time::Duration;
+
+/// The section of `--help` that lists a setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Section {
+    Member,
+    Clustering,
+    Security,
+    Auth,
+    Profiling,
+    Logging,
+    Tracing,
+    Features,
+    Unsafe,
+}
+
+impl Section {
+    /// All sections with their headings, in `--help` order.
+    pub const ALL: &[(Section, &str)] = &[
+        (Section::Member, "Member"),
+        (Section::Clustering, "Clustering"),
+        (Section::Security, "Security"),
+        (Section::Auth, "Auth"),
+        (Section::Profiling, "Profiling and Monitoring"),
+        (Section::Logging, "Logging"),
+        (Section::Tracing, "Distributed tracing"),
+        (Section::Features, "Features"),
+        (Section::Unsafe, "Unsafe feature"),
+    ];
+}
+
+/// An accessor for one field of a [`Config`].
+pub type Field<T> = fn(&mut Config) -> &mut T;
+
+/// The type of a setting's value, with an accessor for the `Config` field that stores it.
+#[derive(Clone, Copy, Debug)]
+pub enum Slot {
+    Text(Field<String>),
+    Bool(Field<bool>),
+    Uint(Field<u64>),
+    Uint32(Field<u32>),
+    Int(Field<i64>),
+    Duration(Field<Duration>),
+    /// A signed duration in nanoseconds.
+    Nanoseconds(Field<i64>),
+    /// A comma-separated list, kept in the given order.
+    List(Field<Vec<String>>),
+    /// A comma-separated list, sorted and deduplicated.
+    Set(Field<Vec<String>>),
+    /// Comma-separated URLs, sorted and deduplicated. As in Go etcd, an empty string leaves the value unchanged.
+    Urls(Field<Vec<Url>>),
+    /// Allowed CORS origins: `*` or a list of URLs.
+    Origins(Field<Vec<String>>),
+    /// The initial cluster state: `new` or `existing`.
+    State(Field<String>),
+    /// The behavior when discovery fails: `exit` or `proxy`.
+    Fallback(Field<String>),
+    /// The deprecation phase of the v2 store.
+    V2(Field<String>),
+    Gates(Field<FeatureGates>),
+}
+
+macro_rules! field_type {
+    (Text) => { String };
+    (State) => { String };
+    (Fallback) => { String };
+    (V2) => { String };
+    (Bool) => { bool };
+    (Uint) => { u64 };
+    (Uint32) => { u32 };
+    (Int) => { i64 };
+    (Duration) => { Duration };
+    (Nanoseconds) => { i64 };
+    (List) => { Vec<String> };
+    (Set) => { Vec<String> };
+    (Origins) => { Vec<String> };
+    (Urls) => { Vec<Url> };
+    (Gates) => { FeatureGates };
+}
+
+/// The definition of one server setting.
+#[derive(Clone, Copy, Debug)]
+pub struct Flag {
+    pub name: &'static str,
+    /// Default value, in command-line syntax.
+    pub default: &'static str,
+    /// Key in the configuration file. Nested keys are joined by dots.
+    pub key: &'static str,
+    pub section: Section,
+    pub help: &'static str,
+    pub slot: Slot,
+}
+
+macro_rules! settings {
+    ($( $section:ident { $( $field:ident: $kind:ident, $name:literal, $default:literal, $key:literal, $help:literal; )* } )*) => {
+        /// The server configuration. An empty string means that a setting is unset.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub struct Config { $($( #[doc = $help] pub $field: field_type!($kind), )*)* }
+
+        impl Config {
+            fn blank() -> Config {
+                Config { $($( $field: Default::default(), )*)* }
+            }
+        }
+
+        /// The definitions of all server settings.
+        pub static FLAGS: &[Flag] = &[ $($(
+            Flag { name: $name, default: $default, key: $key, section: Section::$section, help: $help, slot: Slot::$kind(|c| &mut c.$field) },
+        )*)* ];
+    };
+}
+
+settings! {
+    Member {
+        name: Text, "name", "default", "name", "Human-readable name for this member.";
+        data_dir: Text, "data-dir", "", "data-dir", "Path to the data directory. Created if missing. Defaults to ${name}.etcd in the working directory.";
+        wal_dir: Text, "wal-dir", "", "wal-dir", "Path to the dedicated wal directory. Defaults to a directory inside the data directory.";
+        snapshot_count: Uint, "snapshot-count", "10000", "snapshot-count", "Number of committed transactions to trigger a snapshot.";
+        snapshot_catchup_entries: Uint, "snapshot-catchup-entries", "5000", "snapshot-catchup-entries", "Number of entries for a slow follower to catch up after compacting the raft storage entries.";
+        heartbeat_interval: Uint, "heartbeat-interval", "100", "heartbeat-interval", "Time (in milliseconds) of a heartbeat interval.";
+        election_timeout: Uint, "election-timeout", "1000", "election-timeout", "Time (in milliseconds) for an election to timeout. See tuning documentation for details.";
+        initial_election_tick_advance: Bool, "initial-election-tick-advance", "true", "initial-election-tick-advance", "Whether to fast-forward initial election ticks on boot for faster election.";
+        listen_peer_urls: Urls, "listen-peer-urls", "http://localhost:2380", "listen-peer-urls", "List of URLs to listen on for peer traffic.";
+        listen_client_urls: Urls, "listen-client-urls", "http://localhost:2379", "listen-client-urls", "List of URLs to listen on for client grpc traffic and http as long as --listen-client-http-urls is not specified.";
+        listen_client_http_urls: Urls, "listen-client-http-urls", "", "listen-client-http-urls", "List of URLs to listen on for http only client traffic. Enabling this flag removes http services from --listen-client-urls.";
+        max_snapshots: Uint, "max-snapshots", "5", "max-snapshots", "Maximum number of snapshot files to retain (0 is unlimited). Deprecated in v3.6 and will be decommissioned in v3.8.";
+        max_wals: Uint, "max-wals", "5", "max-wals", "Maximum number of wal files to retain (0 is unlimited).";
+        memory_mlock: Bool, "memory-mlock", "false", "memory-mlock", "Enable to enforce etcd pages (in particular bbolt) to stay in RAM.";
+        quota_backend_bytes: Int, "quota-backend-bytes", "0", "quota-backend-bytes", "Sets the maximum size (in bytes) that the etcd backend database may consume. Exceeding this triggers an alarm and puts etcd in read-only mode. Set to 0 to use the default 2GiB limit. A negative value disables the quota.";
+        backend_bbolt_freelist_type: Text, "backend-bbolt-freelist-type", "", "backend-bbolt-freelist-type", "BackendFreelistType specifies the type of freelist that boltdb backend uses(array and map are supported types). Has no effect in oxetcd.";
+        backend_batch_interval: Duration, "backend-batch-interval", "0s", "backend-batch-interval", "BackendBatchInterval is the maximum time before commit the backend transaction. 0 uses the default.";
+        backend_batch_limit: Int, "backend-batch-limit", "0", "backend-batch-limit", "BackendBatchLimit is the maximum operations before commit the backend transaction. 0 uses the default.";
+        max_txn_ops: Uint, "max-txn-ops", "128", "max-txn-ops", "Maximum number of operations permitted in a transaction.";
+        max_request_bytes: Uint, "max-request-bytes", "1572864", "max-request-bytes", "Maximum client request size in bytes the server will accept.";
+        max_concurrent_streams: Uint32, "max-concurrent-streams", "4294967295", "max-concurrent-streams", "Maximum concurrent streams that each client can open at a time.";
+        grpc_keepalive_min_time: Duration, "grpc-keepalive-min-time", "5s", "grpc-keepalive-min-time", "Minimum duration interval that a client should wait before pinging server.";
+        grpc_keepalive_interval: Duration, "grpc-keepalive-interval", "2h0m0s", "grpc-keepalive-interval", "Frequency duration of server-to-client ping to check if a connection is alive. If this flag or --grpc-keepalive-timeout is 0, both use their defaults.";
+        grpc_keepalive_timeout: Duration, "grpc-keepalive-timeout", "20s", "grpc-keepalive-timeout", "Additional duration of wait before closing a non-responsive connection. If this flag or --grpc-keepalive-interval is 0, both use their defaults.";
+        socket_reuse_port: Bool, "socket-reuse-port", "false", "socket-options.reuse-port", "Enable to set socket option SO_REUSEPORT on listeners allowing rebinding of a port already in use.";
+        socket_reuse_address: Bool, "socket-reuse-address", "false", "socket-options.reuse-address", "Enable to set socket option SO_REUSEADDR on listeners allowing binding to an address in TIME_WAIT state.";
+        enable_grpc_gateway: Bool, "enable-grpc-gateway", "true", "enable-grpc-gateway", "Enable GRPC gateway. It serves the JSON API under /v3/.";
+        raft_read_timeout: Duration, "raft-read-timeout", "5s", "", "Read timeout set on each rafthttp connection (at least 5s).";
+        raft_write_timeout: Duration, "raft-write-timeout", "5s", "", "Write timeout set on each rafthttp connection (at least 5s).";
+        feature_gates: Gates, "feature-gates", "", "feature-gates", "A set of key=value pairs that describe server level feature gates for alpha/experimental features. Options are:";
+    }
+    Clustering {
+        initial_advertise_peer_urls: Urls, "initial-advertise-peer-urls", "http://localhost:2380", "initial-advertise-peer-urls", "List of this member's peer URLs to advertise to the rest of the cluster.";
+        initial_cluster: Text, "initial-cluster", "default=http://localhost:2380", "initial-cluster", "Initial cluster configuration for bootstrapping. Format: name=url,name=url.";
+        initial_cluster_state: State, "initial-cluster-state", "new", "initial-cluster-state", "Initial cluster state ('new' when bootstrapping a new cluster or 'existing' when adding new members to an existing cluster). After successful initialization (bootstrapping or adding), flag is ignored on restarts";
+        initial_cluster_token: Text, "initial-cluster-token", "etcd-cluster", "initial-cluster-token", "Initial cluster token for the etcd cluster during bootstrap. Specifying this can protect you from unintended cross-cluster interaction when running multiple clusters.";
+        advertise_client_urls: Urls, "advertise-client-urls", "http://localhost:2379", "advertise-client-urls", "List of this member's client URLs to advertise to the public. The client URLs advertised should be accessible to machines that talk to etcd cluster. etcd client libraries parse these URLs to connect to the cluster.";
+        discovery_token: Text, "discovery-token", "", "discovery-config.token", "V3 discovery: discovery token for the etcd cluster to be bootstrapped.";
+        discovery_endpoints: List, "discovery-endpoints", "", "discovery-config.client.endpoints", "V3 discovery: List of gRPC endpoints of the discovery service.";
+        discovery_dial_timeout: Duration, "discovery-dial-timeout", "2s", "discovery-config.client.dial-timeout", "V3 discovery: dial timeout for client connections.";
+        discovery_request_timeout: Duration, "discovery-request-timeout", "5s", "discovery-config.client.request-timeout", "V3 discovery: timeout for discovery requests (excluding dial timeout).";
+        discovery_keepalive_time: Duration, "discovery-keepalive-time", "2s", "discovery-config.client.keepalive-time", "V3 discovery: keepalive time for client connections.";
+        discovery_keepalive_timeout: Duration, "discovery-keepalive-timeout", "6s", "discovery-config.client.keepalive-timeout", "V3 discovery: keepalive timeout for client connections.";
+        discovery_insecure_transport: Bool, "discovery-insecure-transport", "true", "discovery-config.client.secure.insecure-transport", "V3 discovery: disable transport security for client connections.";
+        discovery_insecure_skip_tls_verify: Bool, "discovery-insecure-skip-tls-verify", "false", "discovery-config.client.secure.insecure-skip-tls-verify", "V3 discovery: skip server certificate verification (CAUTION: this option should be enabled only for testing purposes).";
+        discovery_cert: Text, "discovery-cert", "", "discovery-config.client.secure.cert", "V3 discovery: identify secure client using this TLS certificate file.";
+        discovery_key: Text, "discovery-key", "", "discovery-config.client.secure.key", "V3 discovery: identify secure client using this TLS key file.";
+        discovery_cacert: Text, "discovery-cacert", "", "discovery-config.client.secure.cacert", "V3 discovery: verify certificates of TLS-enabled secure servers using this CA bundle.";
+        discovery_user: Text, "discovery-user", "", "discovery-config.client.auth.username", "V3 discovery: username[:password] for authentication.";
+        discovery_password: Text, "discovery-password", "", "discovery-config.client.auth.password", "V3 discovery: password for authentication (if this option is used, --user option shouldn't include password).";
+        discovery_max_request_bytes: Int, "", "0", "discovery-config.client.max-request-bytes", "V3 discovery: maximum request size in bytes (configuration file only). 0 means 2 MiB.";
+        discovery_max_recv_bytes: Int, "", "0", "discovery-config.client.max-recv-bytes", "V3 discovery: maximum response size in bytes (configuration file only). 0 means 2 GiB.";
+        discovery_server_name: Text, "", "", "discovery-config.client.secure.server-name", "V3 discovery: host name to verify in the server's certificate (configuration file only). Defaults to the endpoint's host.";
+        discovery_auth_token: Text, "", "", "discovery-config.client.auth.token", "V3 discovery: auth token to use instead of a username and password (configuration file only).";
+        discovery_fallback: Fallback, "discovery-fallback", "exit", "", "Expected behavior ('exit') when discovery services fails. Note that v2 proxy is removed.";
+        discovery_srv: Text, "discovery-srv", "", "discovery-srv", "DNS srv domain used to bootstrap the cluster. The records queried are _etcd-server-ssl._tcp and _etcd-server._tcp.";
+        discovery_srv_name: Text, "discovery-srv-name", "", "discovery-srv-name", "Suffix to the dns srv name queried when bootstrapping. The name becomes _etcd-server-SUFFIX._tcp.";
+        strict_reconfig_check: Bool, "strict-reconfig-check", "true", "strict-reconfig-check", "Reject reconfiguration requests that would cause quorum loss.";
+        pre_vote: Bool, "pre-vote", "true", "pre-vote", "Enable the raft Pre-Vote algorithm to prevent disruption when a node that has been partitioned away rejoins the cluster.";
+        auto_compaction_retention: Text, "auto-compaction-retention", "0", "auto-compaction-retention", "Auto compaction retention length. 0 means disable auto compaction.";
+        auto_compaction_mode: Text, "auto-compaction-mode", "periodic", "auto-compaction-mode", "Interpret 'auto-compaction-retention' one of: periodic|revision. 'periodic' for duration based retention, defaulting to hours if no time unit is provided (e.g. '5m'). 'revision' for revision number based retention.";
+        v2_deprecation: V2, "v2-deprecation", "write-only", "v2-deprecation", "Phase of v2store deprecation. Deprecated and scheduled for removal in v3.8. In oxetcd, 'write-only-drop-data' and 'write-only-skip-check' discard the v2 keys of etcd 3.5 and older, which otherwise prevent startup. Other values have no effect.";
+    }
+    Security {
+        cert_file: Text, "cert-file", "", "client-transport-security.cert-file", "Path to the client server TLS cert file.";
+        key_file: Text, "key-file", "", "client-transport-security.key-file", "Path to the client server TLS key file.";
+        client_cert_auth: Bool, "client-cert-auth", "false", "client-transport-security.client-cert-auth", "Enable client cert authentication.";
+        client_cert_file: Text, "client-cert-file", "", "client-transport-security.client-cert-file", "Path to an explicit peer client TLS cert file otherwise cert file will be used when client auth is required.";
+        client_key_file: Text, "client-key-file", "", "client-transport-security.client-key-file", "Path to an explicit peer client TLS key file otherwise key file will be used when client auth is required.";
+        client_crl_file: Text, "client-crl-file", "", "", "Path to the client certificate revocation list file.";
+        client_cert_allowed_hostname: List, "client-cert-allowed-hostname", "", "client-transport-security.allowed-hostname", "Comma-separated list of SAN hostnames for client cert authentication.";
+        client_cert_allowed_cn: List, "", "", "client-transport-security.allowed-cn", "List of allowed CNs for client cert authentication (configuration file only).";
+        client_skip_client_san_verification: Bool, "", "false", "client-transport-security.skip-client-san-verification", "Skip verification of SAN field in client certificate for client connections (configuration file only).";
+        trusted_ca_file: Text, "trusted-ca-file", "", "client-transport-security.trusted-ca-file", "Path to the client server TLS trusted CA cert file.";
+        auto_tls: Bool, "auto-tls", "false", "client-transport-security.auto-tls", "Client TLS using generated certificates.";
+        peer_cert_file: Text, "peer-cert-file", "", "peer-transport-security.cert-file", "Path to the peer server TLS cert file.";
+        peer_key_file: Text, "peer-key-file", "", "peer-transport-security.key-file", "Path to the peer server TLS key file.";
+        peer_client_cert_auth: Bool, "peer-client-cert-auth", "false", "peer-transport-security.client-cert-auth", "Enable peer client cert authentication.";
+        peer_client_cert_file: Text, "peer-client-cert-file", "", "peer-transport-security.client-cert-file", "Path to an explicit peer client TLS cert file otherwise peer cert file will be used when client auth is required.";
+        peer_client_key_file: Text, "peer-client-key-file", "", "peer-transport-security.client-key-file", "Path to an explicit peer client TLS key file otherwise peer key file will be used when client auth is required.";
+        peer_trusted_ca_file: Text, "peer-trusted-ca-file", "", "peer-transport-security.trusted-ca-file", "Path to the peer server TLS trusted CA file.";
+        peer_cert_allowed_cn: List, "peer-cert-allowed-cn", "", "peer-transport-security.allowed-cn", "Comma-separated list of allowed CNs for inter-peer TLS authentication.";
+        peer_cert_allowed_hostname: List, "peer-cert-allowed-hostname", "", "peer-transport-security.allowed-hostname", "Comma-separated list of allowed SAN hostnames for inter-peer TLS authentication.";
+        peer_auto_tls: Bool, "peer-auto-tls", "false", "peer-transport-security.auto-tls", "Peer TLS using self-generated certificates if --peer-key-file and --peer-cert-file are not provided.";
+        self_signed_cert_validity: Uint, "self-signed-cert-validity", "1", "self-signed-cert-validity", "The validity period of the client and peer certificates that are automatically generated by etcd when you specify ClientAutoTLS and PeerAutoTLS, the unit is year, and the default is 1.";
+        peer_crl_file: Text, "peer-crl-file", "", "", "Path to the peer certificate revocation list file.";
+        peer_skip_client_san_verification: Bool, "peer-skip-client-san-verification", "false", "peer-transport-security.skip-client-san-verification", "Skip verification of SAN field in client certificate for peer connections.";
+        cipher_suites: List, "cipher-suites", "", "cipher-suites", "Comma-separated list of supported TLS cipher suites between client/server and peers (empty uses the defaults). Applies only to TLS 1.2.";
+        cors: Origins, "cors", "*", "cors", "Comma-separated whitelist of origins for CORS, or cross-origin resource sharing (* means allow all).";
+        host_whitelist: Set, "host-whitelist", "*", "host-whitelist", "Acceptable hostnames from HTTP client requests, if server is not secure (* means allow all).";
+        tls_min_version: Text, "tls-min-version", "TLS1.2", "tls-min-version", "Minimum TLS version supported by etcd. Possible values: TLS1.2, TLS1.3.";
+        tls_max_version: Text, "tls-max-version", "", "tls-max-version", "Maximum TLS version supported by etcd. Possible values: TLS1.2, TLS1.3 (empty uses the highest supported version).";
+    }
+    Auth {
+        auth_token: Text, "auth-token", "simple", "auth-token", "Specify a v3 authentication token type and its options ('simple' or 'jwt').";
+        bcrypt_cost: Uint, "bcrypt-cost", "10", "bcrypt-cost", "Specify the cost / strength of the bcrypt algorithm for hashing auth passwords. Valid values are between 4 and 31.";
+        auth_token_ttl: Uint, "auth-token-ttl", "300", "auth-token-ttl", "Time (in seconds) of the auth-token-ttl. A simple token expires this long after its last use.";
+    }
+    Profiling {
+        enable_pprof: Bool, "enable-pprof", "false", "enable-pprof", "Enable runtime profiling data via HTTP server. Address is at client URL + \"/debug/pprof/\"";
+        metrics: Text, "metrics", "basic", "metrics", "Set level of detail for exported metrics, specify 'extensive' to include server side grpc histogram metrics.";
+        listen_metrics_urls: Urls, "listen-metrics-urls", "", "listen-metrics-urls", "List of URLs to listen on for the /metrics and /health endpoints. For https, the client URL TLS info is used.";
+    }
+    Logging {
+        logger: Text, "logger", "zap", "logger", "Currently only supports 'zap' for structured logging.";
+        log_outputs: Set, "log-outputs", "default", "log-outputs", "Specify 'stdout' or 'stderr' to skip journald logging even when running under systemd, or list of comma separated output targets. Targets are 'default' (stderr), 'stderr', 'stdout', 'systemd/journal' and file paths.";
+        log_level: Text, "log-level", "info", "log-level", "Configures log level. Only supports debug, info, warn, error, panic, or fatal.";
+        log_format: Text, "log-format", "json", "log-format", "Configures log format. Only supports json, console.";
+        enable_log_rotation: Bool, "enable-log-rotation", "false", "enable-log-rotation", "Enable log rotation of a single log-outputs file target.";
+        log_rotation_config_json: Text, "log-rotation-config-json", "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}", "log-rotation-config-json", "Configures log rotation if enabled with a JSON logger config. MaxSize(MB), MaxAge(days,0=no limit), MaxBackups(0=no limit), LocalTime(use computers local time), Compress(gzip).";
+        warning_unary_request_duration: Duration, "warning-unary-request-duration", "300ms", "warning-unary-request-duration", "Set time duration after which a warning is logged if a unary request takes more than this duration.";
+    }
+    Tracing {
+        enable_distributed_tracing: Bool, "enable-distributed-tracing", "false", "enable-distributed-tracing", "Enable distributed tracing.";
+        distributed_tracing_address: Text, "distributed-tracing-address", "localhost:4317", "distributed-tracing-address", "Distributed tracing collector address.";
+        distributed_tracing_service_name: Text, "distributed-tracing-service-name", "etcd", "distributed-tracing-service-name", "Distributed tracing service name, must be same across all etcd instances.";
+        distributed_tracing_instance_id: Text, "distributed-tracing-instance-id", "", "distributed-tracing-instance-id", "Distributed tracing instance ID, must be unique per each etcd instance.";
+        distributed_tracing_sampling_rate: Int, "distributed-tracing-sampling-rate", "0", "distributed-tracing-sampling-rate", "Number of samples to collect per million spans for distributed tracing.";
+    }
+    Features {
+        corrupt_check_time: Duration, "corrupt-check-time", "0s", "corrupt-check-time", "Duration of time between cluster corruption check passes. 0 disables the check.";
+        compact_hash_check_time: Nanoseconds, "compact-hash-check-time", "1m0s", "compact-hash-check-time", "Duration of time between leader checks followers compaction hashes. Requires the CompactHashCheck feature gate.";
+        compaction_batch_limit: Int, "compaction-batch-limit", "0", "compaction-batch-limit", "CompactionBatchLimit sets the maximum revisions deleted in each compaction batch. 0 means 1000.";
+        compaction_sleep_interval: Duration, "compaction-sleep-interval", "0s", "compaction-sleep-interval", "Sets the sleep interval between each compaction batch. 0 means 10ms.";
+        watch_progress_notify_interval: Duration, "watch-progress-notify-interval", "0s", "watch-progress-notify-interval", "Duration of periodical watch progress notification. 0 means 10m.";
+        warning_apply_duration: Duration, "warning-apply-duration", "100ms", "warning-apply-duration", "Warning is generated if requests take more than this duration.";
+        bootstrap_defrag_threshold_megabytes: Uint, "bootstrap-defrag-threshold-megabytes", "0", "bootstrap-defrag-threshold-megabytes", "Enable the defrag during etcd server bootstrap on condition that it will free at least the provided threshold of disk space. Needs to be set to non-zero value to take effect.";
+        max_learners: Int, "max-learners", "1", "max-learners", "Set the max number of learner members allowed in the cluster membership.";
+        downgrade_check_time: Duration, "downgrade-check-time", "5s", "downgrade-check-time", "Duration of time between two downgrade status checks. 0 disables the check.";
+    }
+    Unsafe {
+        force_new_cluster: Bool, "force-new-cluster", "false", "force-new-cluster", "Force to create a new one-member cluster.";
+        unsafe_no_fsync: Bool, "unsafe-no-fsync", "false", "unsafe-no-fsync", "Disables fsync, unsafe, will cause data loss.";
+    }
+}
+
+/// Obsolete flags of early etcd releases, which are accepted and ignored with a warning.
+pub const IGNORED: &[&str] = &[
+    "cluster-active-size",
+    "cluster-remove-delay",
+    "cluster-sync-interval",
+    "config",
+    "force",
+    "max-result-buffer",
+    "max-retry-attempts",
+    "peer-heartbeat-interval",
+    "peer-election-timeout",
+    "retry-interval",
+    "snapshot",
+    "v",
+    "vv",
+    "test.coverprofile",
+    "test.outputdir",
+];
+
+/// The default of `--initial-cluster`.
+pub const DEFAULT_INITIAL_CLUSTER: &str = "default=http://localhost:2380";
+/// The default of `--name`.
+pub const DEFAULT_NAME: &str = "default";
+
+impl Default for Config {
+    fn default() -> Config {
+        let mut config = Config::blank();
+        for flag in FLAGS {
+            flag.set(&mut config, flag.default).expect("a test checks that every default parses");
+        }
+        config
+    }
+}
+
+impl Flag {
+    /// Looks up a flag by its command-line name.
+    pub fn lookup(name: &str) -> Option<&'static Flag> {
+        FLAGS.iter().find(|f| f.name == name && !name.is_empty())
+    }
+
+    /// Returns a name that identifies the setting: its flag's name, or its key if it has no flag.
+    pub fn id(&self) -> &'static str {
+        if self.name.is_empty() { self.key } else { self.name }
+    }
+
+    /// Returns the setting's key in the configuration file, or its flag's name if Go etcd has no key for it.
+    pub fn file_key(&self) -> &'static str {
+        if self.key.is_empty() { self.name } else { self.key }
+    }
+
+    /// Returns whether the flag is a boolean, which does not consume the next argument.
+    pub fn is_bool(&self) -> bool {
+        matches!(self.slot, Slot::Bool(_))
+    }
+
+    /// Whether the value is a duration, which a configuration file gives in nanoseconds.
+    pub fn is_duration(&self) -> bool {
+        matches!(self.slot, Slot::Duration(_) | Slot::Nanoseconds(_))
+    }
+
+    /// Returns whether this setting differs from its default in `config`.
+    #[cfg(test)]
+    fn is_set(&self, config: &Config) -> bool {
+        let mut copy = config.clone();
+        // A default always parses (tested).
+        let _ = self.set(&mut copy, self.default);
+        copy != *config
+    }
+
+    /// Sets the field from the text of a flag or variable.
+    ///
+    /// # Errors
+    /// Returns the message that Go's `flag` package or Go etcd gives for the invalid value.
+    pub fn set(&self, config: &mut Config, text: &str) -> Result<(), String> {
+        let number = |e: NumberError| e.flag_text().to_owned();
+        match self.slot {
+            Slot::Text(field) => *field(config) = text.to_owned(),
+            Slot::Bool(field) => *field(config) = gocompat::parse_bool(text).map_err(number)?,
+            Slot::Uint(field) => *field(config) = gocompat::parse_uint(text, 0, 64).map_err(number)?,
+            Slot::Int(field) => *field(config) = gocompat::parse_int(text, 0).map_err(number)?,
+            Slot::Uint32(field) => *field(config) = parse_uint32(text)?,
+            Slot::Duration(field) => {
+                *field(config) = gocompat::clamp(gocompat::parse_duration(text).map_err(|_| "parse error".to_owned())?);
+            }
+            Slot::Nanoseconds(field) => {
+                *field(config) = gocompat::parse_duration(text).map_err(|_| "parse error".to_owned())?;
+            }
+            Slot::List(field) => *field(config) = list(text),
+            Slot::Set(field) => *field(config) = set(text),
+            Slot::Urls(field) if text.is_empty() => drop(field(config)),
+            Slot::Urls(field) => *field(config) = Url::parse_list(text)?,
+            Slot::Origins(field) => *field(config) = origins(text)?,
+            Slot::State(field) => *field(config) = choice(text, &["new", "existing"])?,
+            Slot::Fallback(field) => *field(config) = choice(text, &["exit", "proxy"])?,
+            Slot::V2(field) => {
+                let phases = ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
+                *field(config) = choice(text, &phases).map_err(|e| format!("{e} {}", quote(text)))?;
+            }
+            Slot::Gates(field) => field(config).set(text)?,
+        }
+        Ok(())
+    }
+}
+
+fn parse_uint32(text: &str) -> Result<u32, String> {
+    let value = gocompat::parse_uint(text, 0, 32).map_err(String::from)?;
+    u32::try_from(value).map_err(|_| "value out of range".into())
+}
+
+fn list(text: &str) -> Vec<String> {
+    if text.is_empty() { Vec::new() } else { text.split(',').map(str::to_owned).collect() }
+}
+
+fn set(text: &str) -> Vec<String> {
+    let mut items: Vec<String> = text.split(',').map(str::to_owned).collect();
+    items.sort();
+    items.dedup();
+    items
+}
+
+fn origins(text: &str) -> Result<Vec<String>, String> {
+    if text == "*" {
+        return Ok(vec!["*".into()]);
+    }
+    Ok(Url::parse_list(text)?.iter().map(Url::to_string).collect())
+}
+
+fn choice(text: &str, allowed: &[&str]) -> Result<String, String> {
+    if allowed.contains(&text) { Ok(text.to_owned()) } else { Err("invalid value".into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_defaults_parse() {
+        let mut config = Config::blank();
+        for flag in FLAGS {
+            assert_eq!(flag.set(&mut config, flag.default), Ok(()), "{}", flag.name);
+            assert!(!flag.is_set(&config), "{}", flag.name);
+        }
+        assert_eq!(config, Config::default());
+        assert_eq!(config.initial_cluster, DEFAULT_INITIAL_CLUSTER);
+        assert_eq!(config.name, DEFAULT_NAME);
+    }
+
+    #[test]
+    fn names_and_keys_are_unique() {
+        for (i, flag) in FLAGS.iter().enumerate() {
+            for other in &FLAGS[i + 1..] {
+                assert!(flag.name.is_empty() || flag.name != other.name, "{}", flag.name);
+                assert!(flag.key.is_empty() || flag.key != other.key, "{}", flag.key);
+            }
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! The token providers that `--auth-token` selects: simple tokens stored by each member, self-contained JWTs, or none.
+
+use super::signing::JwtKeys;
+use api::pb::etcdserverpb as pb;
+use parking_lot::Mutex;
+use grpc::metrics::KeyFileStats;
+use member::access::User;
+use member::{TokenChange, Tokens, token_index};
+use std::time::{SystemTime, UNIX_EPOCH};
+use tracing::warn;
+
+/// Default lifetime of a simple token in seconds (etcd `simpleTokenTTLDefault`).
+const TTL_DEFAULT: u64 = 300;
+/// Length of the random prefix of a simple token, as in Go etcd.
+const PREFIX_LEN: usize = 16;
+const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
+
+/// Issues and validates auth tokens.
+pub enum Provider {
+    Simple(Mutex<Tokens>),
+    Jwt(JwtKeys),
+    /// No tokens are issued or accepted, so only client certificates identify callers.
+    None,
+}
+
+impl Provider {
+    /// Creates a provider from the `--auth-token` value `kind[,option=value…]`, whose syntax is already validated.
+    ///
+    /// # Errors
+    /// An option or key is invalid. The messages match Go etcd's.
+    pub fn new(text: &str, ttl_s: u64) -> Result<Provider, String> {
+        let mut parts = text.split(',');
+        match parts.next().unwrap_or_default() {
+            "" => Ok(Provider::None),
+            "jwt" => {
+                let options = parts.filter_map(|part| part.split_once('='));
+                let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+                JwtKeys::new(options).map(Provider::Jwt)
+            }
+            _ => {
+                warn!("simple token is not cryptographically signed");
+                let ttl_s = if ttl_s == 0 { TTL_DEFAULT } else { ttl_s };
+                Ok(Provider::Simple(Mutex::new(Tokens::new(ttl_s.saturating_mul(1000)))))
+            }
+        }
+    }
+
+    /// Applies a token change from the raft log. Only simple tokens are affected.
+    pub fn apply_token_change(&self, change: TokenChange, now_ms: u64) {
+        if let Provider::Simple(tokens) = self {
+            tokens.lock().apply(change, now_ms);
+        }
+    }
+
+    /// Returns the token's user, or `None` if the token is invalid.
+    pub fn user(&self, token: &str, now_ms: u64) -> Option<User> {
+        match self {
+            Provider::Simple(tokens) => tokens.lock().user(token, now_ms),
+            Provider::Jwt(signing) => signing.current(now_ms).user(token, now_s()),
+            Provider::None => None,
+        }
+    }
+
+    /// Returns reload statistics for the JWT key files, or `None` if JWTs are not used.
+    pub fn stats(&self) -> Option<KeyFileStats> {
+        match self {
+            Provider::Jwt(signing) => Some(signing.stats()),
+            Provider::Simple(_) | Provider::None => None,
+        }
+    }
+
+    /// Returns whether an unknown token may have been assigned by an entry that is not applied yet.
+    pub fn may_be_unapplied(&self, token: &str, applied: u64) -> bool {
+        matches!(self, Provider::Simple(_)) && token_index(token).is_some_and(|index| index >= applied)
+    }
+
+    /// Returns the random prefix for a new simple token, or an empty string for other providers.
+    ///
+    /// # Errors
+    /// The system's random number generator failed.
+    pub fn prefix(&self) -> Result<String, api::Error> {
+        match self {
+            Provider::Simple(_) => random_prefix(),
+            Provider::Jwt(_) | Provider::None => Ok(String::new()),
+        }
+    }
+
+    /// Returns a job that turns the applied login result into the client's response. It may sign a JWT, which is slow, so run it on the password pool.
+    pub fn issue_token(
+        &self,
+        response: pb::AuthenticateResponse,
+        user: String,
+        auth_revision: u64,
+        now_ms: u64,
+    ) -> impl FnOnce() -> Result<pb::AuthenticateResponse, api::Error> + Send + 'static {
+        let jwt = match self {
+            Provider::Simple(_) => Ok(None),
+            Provider::Jwt(signing) => Ok(Some(signing.current(now_ms))),
+            Provider::None => Err(api::Error::AuthFailed),
+        };
+        move || match jwt? {
+            None => Ok(response),
+            Some(jwt) => {
+                let token = jwt.sign(&user, auth_revision, now_s())?;
+                Ok(pb::AuthenticateResponse { token, ..response })
+            }
+        }
+    }
+}
+
+/// Generates a token prefix of uniformly random letters.
+fn random_prefix() -> Result<String, api::Error> {
+    let mut prefix = String::with_capacity(PREFIX_LEN);
+    let mut bytes = [0; 2 * PREFIX_LEN];
+    while prefix.len() < PREFIX_LEN {
+        getrandom::fill(&mut bytes).map_err(|e| api::Error::Other(e.to_string().into()))?;
+        let unbiased = bytes.iter().map(|b| usize::from(*b)).filter(|n| *n < LETTERS.len() * 4);
+        let left = PREFIX_LEN - prefix.len();
+        prefix.extend(unbiased.take(left).map(|n| char::from(LETTERS[n % LETTERS.len()])));
+    }
+    Ok(prefix)
+}
+
+/// Returns the current Unix time in seconds.
+fn now_s() -> i64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_is_sixteen_random_letters() {
+        let prefixes: std::collections::BTreeSet<String> = (0..100).map(|_| random_prefix().unwrap()).collect();
+        assert_eq!(prefixes.len(), 100);
+        assert!(prefixes.iter().all(|p| p.len() == 16 && p.bytes().all(|b| b.is_ascii_alphabetic())));
+    }
+
+    #[test]
+    fn only_simple_tokens_wait_for_apply() {
+        let simple = Provider::new("simple", 0).unwrap();
+        assert!(simple.may_be_unapplied("a.7", 7) && simple.may_be_unapplied("a.8", 7));
+        assert!(!simple.may_be_unapplied("a.6", 7) && !simple.may_be_unapplied("a", 7));
+        assert!(!Provider::new("", 0).unwrap().may_be_unapplied("a.8", 7));
+    }
+}

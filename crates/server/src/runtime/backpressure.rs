@@ -1,0 +1,238 @@
+//! Backpressure: briefly delays writes when backend flushes or apply cannot keep up.
+//!
+//! The WAL accepts data several times faster than the backend, so sustained large writes would fill memory until clients are rejected. Instead, while a flush runs, new writes are limited to half its size. Each flush is then smaller than the last, and the write rate converges to the backend's throughput. Reads, deletes, keepalives and other requests are not delayed. In a cluster, proposals that are not yet applied add to this amount.
+//!
+//! Thousands of writes may be queued when a flush ends. Committing them all at once would exceed etcd's limit on unapplied entries and fail the next requests, so they are released at the rate of apply. Likewise, when a cluster commits many entries at once, writes wait here instead of being rejected.
+//!
+//! The leader does not know how fast its followers' backends are. A follower that reaches its memory limit for unflushed changes drops appends, which raft allows. The cluster continues without it, or at its speed if the quorum needs it. A Go etcd follower blocks its raft loop instead (`raft.go`, `applyc`).
+
+use super::start::MAX_UNWRITTEN_BYTES;
+use api::raft::{Message, MessageType};
+use member::Request;
+use member::member::APPLY_GAP_MAX;
+use std::collections::VecDeque;
+use store::validate;
+
+/// Bytes of writes that are always admitted during a backend flush: roughly 10,000 typical Kubernetes puts.
+const MIN_BYTE_BUDGET: usize = 32 << 20;
+/// Number of unapplied entries at which writes are delayed. It is below the member's hard limit, to leave headroom for requests that are never delayed.
+const UNAPPLIED_MAX: u64 = APPLY_GAP_MAX - APPLY_GAP_MAX / 5;
+/// Maximum total size of delayed writes, in bytes. Further writes bypass the queue, and the member's memory limit admits or rejects them.
+const WAITING_MAX: usize = 128 << 20;
+/// Maximum time that a write waits for the backend. Including the wait for apply, it waits at most twice as long. It then proceeds, so that the member's hard limits report a stall to the client.
+const MAX_DELAY_MS: u64 = 1_000;
+
+/// A FIFO queue of delayed writes, and the budgets that decide when they proceed.
+#[derive(Debug)]
+pub struct Backpressure<C> {
+    waiting: VecDeque<(u64, usize, C)>,
+    waiting_bytes: usize,
+    /// Bytes of writes that may proceed now.
+    byte_budget: usize,
+    /// Number of writes that may proceed now.
+    entry_budget: u64,
+    /// Whether unflushed changes exceed the memory limit, so that appends from the leader must be dropped.
+    full: bool,
+}
+
+impl<C> Backpressure<C> {
+    pub fn new() -> Backpressure<C> {
+        Backpressure { waiting: VecDeque::new(), waiting_bytes: 0, byte_budget: MIN_BYTE_BUDGET, entry_budget: UNAPPLIED_MAX, full: false }
+    }
+
+    /// Updates the byte budget. `frozen` is the size of the running flush, and `new` is the size of the changes since it began. During a defragmentation, whose duration does not depend on writes, only the memory limit applies.
+    pub fn update_flush_backlog(&mut self, new: usize, frozen: usize, defragmenting: bool) {
+        self.byte_budget = match frozen == 0 || defragmenting {
+            true => usize::MAX,
+            false => (frozen / 2).max(MIN_BYTE_BUDGET).saturating_sub(new),
+        };
+        // Drop appends only at the hard limit, because a follower that falls behind the leader's short log needs a full database snapshot.
+        self.full = new + frozen > MAX_UNWRITTEN_BYTES;
+    }
+
+    /// Sets the number of committed but unapplied entries. Writes admitted before the next update are added to it.
+    pub fn update_apply_backlog(&mut self, unapplied: u64) {
+        self.entry_budget = UNAPPLIED_MAX.saturating_sub(unapplied);
+    }
+
+    /// Returns whether to accept a peer's message. The leader resends entries that are dropped.
+    pub fn accepts(&self, message: &Message) -> bool {
+        !(self.full && message.kind == MessageType::MsgApp && !message.entries.is_empty())
+    }
+
+    /// Returns `call` if it may proceed now, and otherwise queues it.
+    pub fn admit(&mut self, now_ms: u64, bytes: usize, call: C) -> Option<C> {
+        let must_wait = bytes > 0 && (self.byte_budget == 0 || self.entry_budget == 0 || !self.waiting.is_empty());
+        if must_wait && self.waiting_bytes + bytes <= WAITING_MAX {
+            self.waiting_bytes += bytes;
+            self.waiting.push_back((now_ms, bytes, call));
+            return None;
+        }
+        self.charge(bytes);
+        Some(call)
+    }
+
+    fn charge(&mut self, bytes: usize) {
+        self.byte_budget = self.byte_budget.saturating_sub(bytes);
+        self.entry_budget = self.entry_budget.saturating_sub(u64::from(bytes > 0));
+    }
+
+    /// Returns whether the oldest delayed write may proceed.
+    pub fn has_ready(&self, now_ms: u64) -> bool {
+        self.waiting.front().is_some_and(|(since, ..)| {
+            let has_waited = |periods| now_ms >= since + periods * MAX_DELAY_MS;
+            (self.byte_budget > 0 || has_waited(1)) && (self.entry_budget > 0 || has_waited(2))
+        })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Removes and returns the oldest delayed write if it may proceed.
+    pub fn pop_ready(&mut self, now_ms: u64) -> Option<C> {
+        let may_go = self.has_ready(now_ms);
+        let (_, bytes, call) = self.waiting.pop_front_if(|_| may_go)?;
+        self.waiting_bytes -= bytes;
+        self.charge(bytes);
+        Some(call)
+    }
+
+    /// Removes and returns all delayed writes, for shutdown.
+    pub fn drain(&mut self) -> impl Iterator<Item = C> {
+        self.waiting_bytes = 0;
+        self.waiting.drain(..).map(|(_, _, call)| call)
+    }
+}
+
+/// Returns the bytes that a request adds to the backend; 0 for reads, deletes and requests of negligible size.
+pub fn weight(request: &Request) -> usize {
+    let cost = match request {
+        Request::Put(put) => validate::put_cost(put),
+        Request::Txn(txn) => validate::txn_cost(txn),
+        _ => 0,
+    };
+    usize::try_from(cost).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::raft::Entry;
+
+    const FULL: usize = 100 << 20;
+
+    #[test]
+    fn admits_half_the_size_of_running_flush() {
+        let mut backpressure = Backpressure::new();
+        backpressure.update_flush_backlog(FULL / 2 - 10, FULL, false);
+        assert_eq!(backpressure.admit(0, 8, 'a'), Some('a'));
+        assert_eq!(backpressure.admit(0, 8, 'b'), Some('b'), "a write that partly fits the budget should be admitted");
+        assert_eq!(backpressure.admit(0, 8, 'c'), None);
+        assert_eq!(backpressure.admit(0, 0, 'd'), Some('d'), "requests that add no data must not wait");
+        assert_eq!(backpressure.pop_ready(1), None);
+        backpressure.update_flush_backlog(0, FULL, false);
+        assert_eq!(backpressure.admit(1, 8, 'e'), None, "new writes must not overtake queued ones");
+        assert_eq!((backpressure.pop_ready(1), backpressure.pop_ready(1), backpressure.pop_ready(1)), (Some('c'), Some('e'), None));
+    }
+
+    #[test]
+    fn no_delay_without_flush_or_during_defragmentation() {
+        let mut backpressure = Backpressure::new();
+        for (frozen, defragmenting) in [(0, false), (FULL, true)] {
+            backpressure.update_flush_backlog(2 * FULL, frozen, defragmenting);
+            assert_eq!(backpressure.admit(0, 8, 'a'), Some('a'));
+        }
+        backpressure.update_flush_backlog(MIN_BYTE_BUDGET - 1, 1, false);
+        assert_eq!(backpressure.admit(0, 8, 'a'), Some('a'), "a small flush should still allow the minimum budget");
+        assert_eq!(backpressure.admit(0, 8, 'b'), None);
+    }
+
+    #[test]
+    fn follower_over_memory_limit_drops_appends() {
+        let append = |entries| Message { kind: MessageType::MsgApp, entries, ..Message::default() };
+        let (entries, bare) = (append(vec![Entry::default()]), append(Vec::new()));
+        let heartbeat = Message { kind: MessageType::MsgHeartbeat, ..Message::default() };
+        let mut backpressure = Backpressure::<()>::new();
+        for (new, accepted) in [(0, true), (MAX_UNWRITTEN_BYTES - FULL, true), (MAX_UNWRITTEN_BYTES - FULL + 1, false)] {
+            backpressure.update_flush_backlog(new, FULL, false);
+            assert_eq!(backpressure.accepts(&entries), accepted, "{new}");
+            assert!(backpressure.accepts(&bare) && backpressure.accepts(&heartbeat), "messages without entries must be accepted");
+        }
+    }
+
+    /// Models a WAL that is four times as fast as the backend, and clients that keep 4 MiB of writes in flight.
+    #[test]
+    fn flush_backlog_stays_bounded() {
+        const STEP: usize = 1 << 20;
+        let mut backpressure = Backpressure::new();
+        // Start with a large backlog, as after a defragmentation.
+        let (mut new, mut queued, mut peak) = (400 * STEP, 0, 0);
+        for round in 0..1000 {
+            let frozen = std::mem::take(&mut new);
+            backpressure.update_apply_backlog(0);
+            for _ in 0..frozen / STEP {
+                backpressure.update_flush_backlog(new, frozen, false);
+                while backpressure.pop_ready(0).is_some() {
+                    (new, queued) = (new + STEP, queued - 1);
+                }
+                for _ in 0..4 - queued {
+                    match backpressure.admit(0, STEP, ()) {
+                        Some(()) => new += STEP,
+                        None => queued += 1,
+                    }
+                }
+            }
+            backpressure.update_flush_backlog(new, 0, false);
+            while backpressure.pop_ready(0).is_some() {
+                (new, queued) = (new + STEP, queued - 1);
+            }
+            if round > 10 {
+                peak = peak.max(frozen + new);
+            }
+        }
+        assert!(peak <= 3 * MIN_BYTE_BUDGET, "{} MiB", peak >> 20);
+    }
+
+    #[test]
+    fn queued_writes_are_released_at_apply_rate() {
+        let mut backpressure = Backpressure::new();
+        backpressure.update_flush_backlog(FULL, FULL, false);
+        (0..3 * UNAPPLIED_MAX).for_each(|call| assert_eq!(backpressure.admit(0, 8, call), None));
+        assert!(!backpressure.has_ready(1));
+        backpressure.update_flush_backlog(0, 0, false);
+        let mut released = Vec::new();
+        for (unapplied, expected) in [(0, UNAPPLIED_MAX), (2 * APPLY_GAP_MAX, 0), (UNAPPLIED_MAX - 10, 10)] {
+            backpressure.update_apply_backlog(unapplied);
+            assert_eq!(backpressure.has_ready(1), expected > 0);
+            assert_eq!(backpressure.admit(0, 0, u64::MAX), Some(u64::MAX), "a read must not wait or consume budget");
+            let before = released.len();
+            released.extend(std::iter::from_fn(|| backpressure.pop_ready(1)));
+            assert_eq!((released.len() - before) as u64, expected, "with {unapplied} unapplied entries");
+        }
+        assert!(released.is_sorted());
+        assert!(!backpressure.has_ready(MAX_DELAY_MS), "the apply limit should still hold after the backend delay expires");
+        assert!(backpressure.has_ready(2 * MAX_DELAY_MS));
+    }
+
+    #[test]
+    fn delayed_writes_are_bounded() {
+        let mut backpressure = Backpressure::new();
+        backpressure.update_flush_backlog(FULL, FULL, false);
+        assert_eq!(backpressure.admit(0, WAITING_MAX, 'a'), None);
+        assert_eq!(backpressure.admit(0, 1, 'b'), Some('b'));
+        assert_eq!(backpressure.pop_ready(MAX_DELAY_MS), Some('a'));
+        assert_eq!(backpressure.admit(0, 1, 'c'), None);
+    }
+
+    #[test]
+    fn write_waits_at_most_one_second_for_backend() {
+        let mut backpressure = Backpressure::new();
+        backpressure.update_flush_backlog(FULL, FULL, false);
+        assert_eq!(backpressure.admit(5, 8, 'a'), None);
+        assert_eq!(backpressure.admit(6, 8, 'b'), None);
+        assert_eq!(backpressure.pop_ready(4 + MAX_DELAY_MS), None);
+        assert_eq!((backpressure.pop_ready(5 + MAX_DELAY_MS), backpressure.pop_ready(5 + MAX_DELAY_MS)), (Some('a'), None));
+        assert_eq!(backpressure.drain().collect::<Vec<_>>(), ['b']);
+    }
+}

@@ -1,0 +1,335 @@
+//! Database snapshots that are being sent to clients (`snapshot save`) and to peers.
+//!
+//! An open snapshot pins the backend pages that later commits free, so the database file grows while the receiver is slow.
+//! After each commit the spooler thread bounds that cost, whether or not the receiver is reading:
+//!
+//! * A snapshot that pins too much is spooled: its unread part is copied to an unlinked file and its pages are released.
+//! * If there is no space for that, snapshots whose receivers have stalled are aborted. One that is being read never is.
+//! * A snapshot that has not been read for [`IDLE_MAX`] is aborted.
+
+use super::Shared;
+use crossbeam_channel::{Receiver, Sender, bounded};
+use disk::RealDisk;
+use parking_lot::Mutex;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use std::{fmt, io};
+use store::DbSnapshot;
+
+/// A database snapshot that pins fewer backend bytes than this is not copied to a spool file, unless the quota is nearly reached.
+const PINNED_MIN: u64 = 64 << 20;
+/// Database snapshots may pin 1/N of the space left under the quota. The rest absorbs writes while they are spooled.
+const HEADROOM_DIVISOR: u64 = 4;
+/// A receiver counts as stalled after this long without a read, which matters only when spool space runs out.
+const STALLED: Duration = Duration::from_millis(500);
+/// A snapshot is aborted after this long without a read, because it holds disk space.
+const IDLE_MAX: Duration = Duration::from_secs(300);
+/// Interval between checks while snapshots are open and nothing is committed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Counter for unique spool file names. The files are unlinked right after creation.
+static SPOOL_FILES: AtomicU64 = AtomicU64::new(0);
+
+/// The database snapshots that this member is currently sending.
+pub struct DbSnapshots {
+    /// Directory for spool files. The next start removes leftovers.
+    dir: PathBuf,
+    open: Mutex<Vec<Arc<Mutex<State>>>>,
+    wake: Sender<()>,
+    woken: Receiver<()>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// The source of reads; `None` once aborted.
+    source: Option<Arc<DbSnapshot>>,
+    /// A second handle on the same pages, so that the spooler can copy them without blocking reads. `None` once spooling
+    /// has been attempted.
+    spare: Option<DbSnapshot>,
+    /// Size of the spool file in bytes; 0 without one.
+    spooled: u64,
+    /// End of the last read. Earlier bytes are not needed again.
+    offset: u64,
+    last_read: Instant,
+    /// The receiver has read everything, or is gone.
+    finished: bool,
+}
+
+/// Limits for one pass of the spooler, in bytes.
+#[derive(Clone, Copy, Debug)]
+struct Limits {
+    /// How much a snapshot may pin before the quota is at risk.
+    pinned: u64,
+    /// Total size of all spool files.
+    spool: u64,
+}
+
+/// An open database snapshot, which must be read sequentially.
+#[derive(Debug)]
+pub struct OutgoingSnapshot {
+    state: Arc<Mutex<State>>,
+    size: u64,
+    wake: Sender<()>,
+}
+
+/// Why a snapshot could not be read.
+#[derive(Debug)]
+pub enum ReadError {
+    /// The spooler released the snapshot because its receiver had stalled.
+    Aborted,
+    Disk(store::Error),
+}
+
+impl fmt::Display for ReadError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ReadError::Aborted => f.write_str("oxetcd: snapshot aborted because the receiver stopped reading"),
+            ReadError::Disk(e) => e.fmt(f),
+        }
+    }
+}
+
+/// Runs the spooler for the life of the process.
+pub fn run_spooler(shared: &Shared) {
+    let snapshots = &shared.db_snapshots;
+    loop {
+        let timeout = if snapshots.open.lock().is_empty() { Duration::MAX } else { CHECK_INTERVAL };
+        // A timeout leads to the same check as a wake-up.
+        let _ = snapshots.woken.recv_timeout(timeout);
+        let quota = u64::try_from(shared.quota).unwrap_or(u64::MAX);
+        let in_use = shared.status.lock().db_in_use.unsigned_abs();
+        // Twice the quota, so that a snapshot of a full database fits beside another.
+        let limits = Limits { pinned: quota.saturating_sub(in_use) / HEADROOM_DIVISOR, spool: quota.saturating_mul(2) };
+        snapshots.enforce(limits, Instant::now());
+    }
+}
+
+impl DbSnapshots {
+    /// Creates an empty set whose spool files go in `dir`.
+    pub fn new(dir: PathBuf) -> DbSnapshots {
+        let (wake, woken) = bounded(1);
+        DbSnapshots { dir, open: Mutex::default(), wake, woken }
+    }
+
+    /// Opens a database snapshot. Each call of `source` must return the same state of the backend.
+    pub fn open(&self, source: impl Fn() -> DbSnapshot) -> OutgoingSnapshot {
+        let (source, spare) = (Arc::new(source()), Some(source()));
+        let size = source.len();
+        let state =
+            State { source: Some(source), spare, spooled: 0, offset: 0, last_read: Instant::now(), finished: false };
+        let state = Arc::new(Mutex::new(state));
+        self.open.lock().push(state.clone());
+        wake(&self.wake);
+        OutgoingSnapshot { state, size, wake: self.wake.clone() }
+    }
+
+    /// Notifies the spooler of a backend commit, which may have freed pages that snapshots pin.
+    pub fn committed(&self) {
+        if !self.open.lock().is_empty() {
+            wake(&self.wake);
+        }
+    }
+
+    fn enforce(&self, limits: Limits, now: Instant) {
+        let idle = |state: &Mutex<State>| now.saturating_duration_since(state.lock().last_read);
+        let mut open = self.open.lock().clone();
+        for state in &open {
+            if state.lock().finished {
+                release(state);
+            } else if idle(state) >= IDLE_MAX {
+                abort(state, "the receiver has been idle for too long");
+            }
+        }
+        // The most recently read snapshots get spool space first.
+        open.sort_by_cached_key(|state| idle(state));
+        for (position, state) in open.iter().enumerate() {
+            let Some(source) = state.lock().source.clone() else { continue };
+            let offset = state.lock().offset;
+            let (pinned, rest) = (source.pinned_bytes(), source.len() - offset);
+            drop(source);
+            if pinned <= limits.pinned.min(rest.max(PINNED_MIN)) {
+                continue;
+            }
+            let fits = || open.iter().map(|state| state.lock().spooled).sum::<u64>() + rest <= limits.spool;
+            let is_stalled = idle(state) >= STALLED;
+            for other in open[position + 1..].iter().rev() {
+                if !is_stalled && !fits() && idle(other) >= STALLED && other.lock().spooled > 0 {
+                    abort(other, "another snapshot needs its spool space");
+                }
+            }
+            if !(fits() && self.spool(state, offset, rest)) && is_stalled && pinned > limits.pinned {
+                abort(state, "it pins too much of the backend quota and cannot be spooled");
+            }
+        }
+        self.open.lock().retain(|state| state.lock().source.is_some());
+    }
+
+    /// Copies the `rest` bytes from `offset` to a spool file and releases the pages. Returns whether it succeeded.
+    fn spool(&self, state: &Mutex<State>, offset: u64, rest: u64) -> bool {
+        let disk = RealDisk::shared();
+        // Use at most half of the free disk space, leaving the rest for the WAL and the backend.
+        if !disk.available(&self.dir).is_ok_and(|available| available / 2 >= rest) {
+            return false;
+        }
+        let Some(mut source) = state.lock().spare.take() else { return false };
+        let path = self.dir.join(format!("tmp.image.{}", SPOOL_FILES.fetch_add(1, Ordering::Relaxed)));
+        // Not throttled, because the database file grows until the copy is complete.
+        if let Err(error) = source.spill_to(&*disk, &path, offset, &|_| ()) {
+            tracing::warn!(path = %path.display(), %error, "failed to spool database snapshot");
+            return false;
+        }
+        tracing::info!(bytes = rest, "spooled database snapshot for a slow receiver");
+        let mut state = state.lock();
+        state.spooled = rest;
+        let pages = state.source.replace(Arc::new(source));
+        drop(state);
+        drop(pages);
+        true
+    }
+}
+
+fn wake(spooler: &Sender<()>) {
+    // A full channel already holds a wake-up.
+    let _ = spooler.try_send(());
+}
+
+fn abort(state: &Mutex<State>, reason: &str) {
+    tracing::warn!(reason, "aborted sending database snapshot");
+    release(state);
+}
+
+fn release(state: &Mutex<State>) {
+    let mut state = state.lock();
+    state.spooled = 0;
+    let handles = (state.source.take(), state.spare.take());
+    // Closing a large unlinked file is slow, so it must not happen under the lock.
+    drop(state);
+    drop(handles);
+}
+
+impl OutgoingSnapshot {
+    /// Returns the size of the snapshot in bytes.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Fills `buffer` from `offset`, which must not be before the end of the previous read.
+    ///
+    /// # Errors
+    /// The snapshot was aborted, or the disk failed.
+    pub fn read(&self, offset: u64, buffer: &mut [u8]) -> Result<(), ReadError> {
+        let source = self.state.lock().source.clone().ok_or(ReadError::Aborted)?;
+        source.read_at(buffer, offset).map_err(|e| ReadError::Disk(e.into()))?;
+        let mut state = self.state.lock();
+        (state.offset, state.last_read) = (offset + buffer.len() as u64, Instant::now());
+        // A peer keeps the handle until it has stored the snapshot, which can take minutes.
+        state.finished = state.offset == self.size;
+        Ok(())
+    }
+}
+
+impl Drop for OutgoingSnapshot {
+    fn drop(&mut self) {
+        // The spooler releases the snapshot, because this may be a network thread.
+        self.state.lock().finished = true;
+        wake(&self.wake);
+    }
+}
+
+impl grpc::peer::DbSnapshotSource for OutgoingSnapshot {
+    fn len(&self) -> u64 {
+        self.size
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.read(offset, buffer).map_err(|e| io::Error::other(e.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bolt::{Db, Fill, Options};
+    use disk::{SimDisk, SimOptions};
+    use std::path::Path;
+
+    const UNLIMITED: Limits = Limits { pinned: u64::MAX, spool: u64::MAX };
+
+    /// Overwrites the same keys, which frees their pages.
+    fn rewrite(db: &Db) {
+        let mut tx = db.begin().unwrap();
+        tx.create_bucket(b"key").unwrap();
+        for n in 0..100 {
+            tx.put(b"key", format!("{n:04}").into(), vec![0; 1000].into(), Fill::Half).unwrap();
+        }
+        tx.commit().unwrap();
+    }
+
+    fn setup() -> (Db, DbSnapshots) {
+        let disk: disk::SharedDisk = Arc::new(SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }));
+        let db = Db::open(disk, Path::new("/db"), Options::default()).unwrap();
+        rewrite(&db);
+        (db, DbSnapshots::new(std::env::temp_dir()))
+    }
+
+    /// Returns `None` if the snapshot was released, else whether it is spooled.
+    fn is_spooled(snapshot: &OutgoingSnapshot) -> Option<bool> {
+        snapshot.state.lock().source.as_ref().map(|source| source.is_spilled())
+    }
+
+    #[test]
+    fn unread_snapshot_is_spooled_and_keeps_contents() {
+        let (db, snapshots) = setup();
+        let snapshot = snapshots.open(|| db.view().db_snapshot());
+        let mut expected = vec![0; snapshot.size() as usize];
+        db.view().db_snapshot().read_at(&mut expected, 0).unwrap();
+        let mut read = vec![1; expected.len()];
+        snapshot.read(0, &mut read[..10_000]).unwrap();
+        rewrite(&db);
+        snapshots.enforce(UNLIMITED, Instant::now());
+        assert_eq!(is_spooled(&snapshot), Some(false));
+        snapshots.enforce(Limits { pinned: 1000, ..UNLIMITED }, Instant::now());
+        assert_eq!(is_spooled(&snapshot), Some(true));
+        (0..3).for_each(|_| rewrite(&db));
+        let size = db.view().size();
+        (0..10).for_each(|_| rewrite(&db));
+        assert_eq!(db.view().size(), size, "freed pages are reused");
+        snapshot.read(10_000, &mut read[10_000..]).unwrap();
+        assert!(read == expected);
+        snapshots.enforce(UNLIMITED, Instant::now());
+        assert_eq!(is_spooled(&snapshot), None, "a snapshot is released after its last byte");
+    }
+
+    #[test]
+    fn stalled_snapshots_lose_their_spool_space_to_one_that_is_being_read() {
+        let (db, snapshots) = setup();
+        let stalled = [(); 2].map(|()| snapshots.open(|| db.view().db_snapshot()));
+        let limits = Limits { pinned: 0, spool: stalled[0].size() };
+        rewrite(&db);
+        let now = Instant::now() + STALLED;
+        snapshots.enforce(limits, now);
+        let mut outcomes = stalled.each_ref().map(is_spooled);
+        outcomes.sort();
+        assert_eq!(outcomes, [None, Some(true)], "only one snapshot should fit in the spool space");
+
+        let active = [(); 2].map(|()| snapshots.open(|| db.view().db_snapshot()));
+        active.iter().for_each(|snapshot| snapshot.state.lock().last_read = now);
+        rewrite(&db);
+        snapshots.enforce(Limits { spool: active[0].size(), ..limits }, now);
+        assert!(stalled.iter().all(|snapshot| matches!(snapshot.read(0, &mut [0]), Err(ReadError::Aborted))));
+        assert_eq!(active.each_ref().map(is_spooled), [Some(true), Some(false)]);
+    }
+
+    #[test]
+    fn idle_and_dropped_snapshots_are_released() {
+        let (db, snapshots) = setup();
+        let idle = snapshots.open(|| db.view().db_snapshot());
+        drop(snapshots.open(|| db.view().db_snapshot()));
+        snapshots.enforce(UNLIMITED, Instant::now());
+        assert_eq!(snapshots.open.lock().len(), 1);
+        snapshots.enforce(UNLIMITED, Instant::now() + IDLE_MAX);
+        assert!(snapshots.open.lock().is_empty() && is_spooled(&idle).is_none());
+    }
+}

@@ -1,0 +1,62 @@
+//! Detects when the leader sends heartbeats late (etcd `contention.TimeoutDetector`). Late heartbeats can cause followers to start an election.
+
+use api::raft::{Message, MessageType};
+use grpc::metrics;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use tracing::warn;
+
+/// Tracks the timing of this member's outgoing heartbeats.
+pub struct HeartbeatMonitor {
+    interval: Duration,
+    /// Term and time of the last heartbeat to each peer. A gap between different terms does not count as late.
+    last: BTreeMap<u64, (u64, Instant)>,
+}
+
+impl HeartbeatMonitor {
+    pub fn new(interval: Duration) -> HeartbeatMonitor {
+        HeartbeatMonitor { interval, last: BTreeMap::new() }
+    }
+
+    /// Inspects outgoing messages, and logs and counts late heartbeats.
+    pub fn observe(&mut self, messages: &[Message], now: Instant) {
+        for message in messages.iter().filter(|message| message.kind == MessageType::MsgHeartbeat) {
+            let Some(exceeded) = self.record(message, now) else { continue };
+            metrics::HEARTBEAT_FAILURES.inc();
+            warn!(
+                to = format!("{:x}", message.to),
+                "heartbeat-interval" = gocompat::format_duration(self.interval),
+                "expected-duration" = gocompat::format_duration(2 * self.interval),
+                "exceeded-duration" = gocompat::format_duration(exceeded),
+                "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
+            );
+        }
+    }
+
+    /// Records a heartbeat. If more than two intervals have passed since the previous one, returns the excess.
+    fn record(&mut self, message: &Message, now: Instant) -> Option<Duration> {
+        let (term, last) = self.last.insert(message.to, (message.term, now))?;
+        let exceeded = now.saturating_duration_since(last).checked_sub(2 * self.interval)?;
+        (term == message.term && !exceeded.is_zero()).then_some(exceeded)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heartbeat_is_late_after_two_intervals_in_same_term() {
+        let interval = Duration::from_millis(100);
+        let (begin, mut heartbeats) = (Instant::now(), HeartbeatMonitor::new(interval));
+        let mut late = |to, term, intervals| {
+            let message = Message { kind: MessageType::MsgHeartbeat, to, term, ..Message::default() };
+            heartbeats.record(&message, begin + intervals * interval)
+        };
+        assert_eq!(late(2, 1, 0), None);
+        assert_eq!(late(2, 1, 2), None);
+        assert_eq!(late(3, 1, 5), None, "the first heartbeat to a peer is never late");
+        assert_eq!(late(2, 1, 5), Some(interval));
+        assert_eq!(late(2, 7, 50), None, "the first heartbeat of a term is never late");
+    }
+}

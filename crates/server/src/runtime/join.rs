@@ -1,0 +1,136 @@
+//! Determines the cluster of a member that has no WAL yet (etcd `bootstrapCluster`). It either bootstraps a new cluster or joins an existing one.
+//!
+//! ```text
+//! flags, DNS ─► peer URLs ─┬─ new ──────► optional discovery ─► check not bootstrapped ─► initial members
+//!                          └─ existing ─► fetch members, check version ─► assigned member ID
+//! ```
+
+mod discovery;
+mod remote_peers;
+mod remote_cluster;
+mod srv;
+
+/// Parsers of untrusted input, exposed for fuzzing.
+#[doc(hidden)]
+pub mod decoders {
+    pub use super::discovery::parse_discovery_members;
+    pub use client::dns::{count_records, count_servers};
+}
+
+use crate::config::{self, Config, UrlsMap, Url};
+use api::identity::{cluster_id, member_id};
+use client::dns;
+use remote_peers::RemotePeers;
+use grpc::peer::{Connector, MemberInfo};
+use member::member::{InitialCluster, InitialMember};
+use std::sync::Arc;
+
+/// Returns a reverse DNS lookup function. Calling that function may block.
+pub fn reverse_resolver() -> tls::ReverseLookup {
+    Arc::new(|address| dns::Resolver::system().reverse_lookup(address))
+}
+
+/// The initial cluster for a new WAL, and the peers to contact until the membership is replicated.
+pub struct Bootstrap {
+    pub initial: InitialCluster,
+    /// Members of the cluster being joined. Empty for a new cluster, whose first WAL entries list its members.
+    pub remotes: Vec<MemberInfo>,
+}
+
+/// Resolves the bootstrap flags, contacting peers through `connector`. The result matters only for a new WAL.
+///
+/// # Errors
+/// The flags contradict each other or the running cluster. The message is Go etcd's, plus a hint.
+pub fn resolve(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, String> {
+    let is_joining = config.initial_cluster_state == "existing";
+    match config::has_wal(config) {
+        true => with_existing_wal(config, is_joining),
+        false if is_joining => join(config, connector),
+        false => bootstrap_new(config, connector),
+    }
+}
+
+/// Resolves the flags when a WAL exists, without contacting peers. They are needed only if a crash interrupted the bootstrap of a new cluster. The WAL stores the IDs, and a joining member waits for the leader.
+fn with_existing_wal(config: &Config, joined: bool) -> Result<Bootstrap, String> {
+    if uses_discovery(config) {
+        tracing::warn!("discovery token is ignored since cluster already initialized; valid logs are found");
+    }
+    if joined {
+        return Ok(Bootstrap { initial: InitialCluster::default(), remotes: Vec::new() });
+    }
+    if uses_discovery(config) || !config.discovery_srv.is_empty() {
+        return Err(
+            "the WAL is empty, and discovery is not repeated for an existing WAL; remove the data directory".into()
+        );
+    }
+    from_initial_members(config, &config::initial_members(config)?, &config.initial_cluster_token)
+}
+
+fn uses_discovery(config: &Config) -> bool {
+    !config.discovery_endpoints.is_empty()
+}
+
+/// Returns the member names and peer URLs from the flags or DNS. With a discovery service, returns only this member.
+fn configured_members(config: &Config) -> Result<UrlsMap, String> {
+    if uses_discovery(config) {
+        return Ok(UrlsMap::from([(config.name.clone(), config.initial_advertise_peer_urls.clone())]));
+    }
+    if config.discovery_srv.is_empty() {
+        return config::initial_members(config);
+    }
+    let failed = |e: String| format!("error setting up initial cluster: {e}");
+    let urls_map = srv::initial_cluster(config, &srv::System).and_then(|text| config::parse_urls_map(&text)).map_err(failed)?;
+    match urls_map.contains_key(&config.name) {
+        true => Ok(urls_map),
+        false => Err(failed(format!("cannot find local etcd member {} in SRV records", gocompat::quote(&config.name)))),
+    }
+}
+
+fn bootstrap_new(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, String> {
+    let urls_map = configured_members(config)?;
+    config::verify_bootstrap(config, &urls_map)?;
+    let (urls_map, token) = match uses_discovery(config) {
+        true => (discover_members(config, &urls_map)?, &config.discovery_token),
+        false => (urls_map, &config.initial_cluster_token),
+    };
+    let start = from_initial_members(config, &urls_map, token)?;
+    RemotePeers::new(config, &urls_map, connector.clone())?.check_bootstrap(&start.initial)?;
+    Ok(start)
+}
+
+/// Registers with the discovery service and returns the initial members.
+fn discover_members(config: &Config, local: &UrlsMap) -> Result<UrlsMap, String> {
+    let token = &config.discovery_token;
+    let id = from_initial_members(config, local, token)?.initial.id;
+    let text = discovery::join(config, id, &config::format_urls_map(local))?;
+    let urls_map = config::parse_urls_map(&text)?;
+    config::check_duplicate_urls(&urls_map).map_err(|_| format!("discovery cluster {} has duplicate url", config::format_urls_map(&urls_map)))?;
+    Ok(urls_map)
+}
+
+fn from_initial_members(config: &Config, urls_map: &UrlsMap, token: &str) -> Result<Bootstrap, String> {
+    let initial_member = |(name, urls): (&String, &Vec<Url>)| {
+        let peer_urls: Vec<String> = urls.iter().map(Url::to_string).collect();
+        InitialMember { id: member_id(&peer_urls, token, None), name: name.clone(), peer_urls }
+    };
+    let initial_members: Vec<InitialMember> = urls_map.iter().map(initial_member).collect();
+    let ids: Vec<u64> = initial_members.iter().map(|initial_member| initial_member.id).collect();
+    let local = initial_members.iter().find(|initial_member| initial_member.name == config.name).ok_or("the local member is not in the initial cluster")?;
+    let initial = InitialCluster { cluster_id: cluster_id(&ids), id: local.id, members: initial_members };
+    Ok(Bootstrap { initial, remotes: Vec::new() })
+}
+
+/// Joins an existing cluster, using the member list of the first peer that responds.
+fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, String> {
+    let urls_map = configured_members(config)?;
+    config::verify_join_existing(config, &urls_map)?;
+    if uses_discovery(config) {
+        return Err("discovery URL should not be set when joining existing initial cluster".into());
+    }
+    let peers = RemotePeers::new(config, &urls_map, connector.clone())?;
+    let cluster = peers.cluster()?;
+    let id = cluster.assign_ids(config, &urls_map)?;
+    peers.check_versions(&cluster, id)?;
+    cluster.check_learners(config)?;
+    Ok(Bootstrap { initial: InitialCluster { cluster_id: cluster.id, id, members: Vec::new() }, remotes: cluster.members })
+}

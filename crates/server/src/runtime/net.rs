@@ -1,0 +1,437 @@
+//! The member's listening sockets, network threads and shutdown signal handling.
+
+use super::handler::Handler;
+use super::reply_batcher::{self, Deliveries, WorkerId};
+use super::security::Credentials;
+use crate::config::{Config, Url};
+use crate::listen::{self, BACKLOG};
+use crate::signals;
+use grpc::{Limits, Listener, Protocols, Security, CallTracer, HttpConfig, peer};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use member::Fatal;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpSocket, UnixListener};
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, watch};
+use tracing::{info, warn};
+
+/// Number of file descriptors reserved for files and peer connections (etcd `reservedInternalFDNum`).
+const RESERVED_DESCRIPTORS: u64 = 150;
+/// Maximum number of network threads. More would only take CPU time from the core thread.
+const NETWORK_THREADS_MAX: usize = 4;
+
+/// Rate limit for sending a database snapshot to a peer, in bytes per second. It sends 1 GB in 10 s and leaves half of a fast disk's bandwidth free.
+const SNAPSHOT_RATE: u64 = 100 << 20;
+
+/// How long shutdown waits for blocking tasks that cannot be canceled, such as a hung DNS lookup.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Listening sockets and the runtime they are registered with.
+pub struct Listeners {
+    runtime: Runtime,
+    listeners: Vec<(String, Protocols, Security, Listener)>,
+    sockets: Vec<PathBuf>,
+}
+
+/// Returns how many client connections the file descriptor limit allows. First raises the soft limit to the hard limit, as Go's runtime does.
+///
+/// # Errors
+/// The limit is too low for any client connection.
+pub fn connections_allowed() -> Result<usize, Fatal> {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    if let Err(e) = setrlimit(Resource::Nofile, raised) {
+        warn!(error = %e, "failed to raise the soft limit of file descriptors");
+    }
+    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    match descriptors.checked_sub(RESERVED_DESCRIPTORS) {
+        None | Some(0) => Err(Fatal::new(format!(
+            "file descriptor limit of etcd process is too low; please set higher (it is {descriptors}, more than \
+             {RESERVED_DESCRIPTORS} are needed: see ulimit -n)"
+        ))),
+        Some(left) => Ok(usize::try_from(left).unwrap_or(usize::MAX).min(tokio::sync::Semaphore::MAX_PERMITS)),
+    }
+}
+
+/// Binds all client URLs. This runs before the member is opened, so that a port conflict leaves its files untouched.
+///
+/// # Errors
+/// An address cannot be bound, or a TLS URL has no certificate.
+pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners, Fatal> {
+    let runtime = single_threaded().map_err(|e| Fatal::new(format!("cannot start the network: {e}")))?;
+    let _entered = runtime.enter();
+    let is_duplicate = |url: &&Url| config.listen_client_urls.iter().any(|other| same_address(url, other));
+    if let Some(url) = config.listen_client_http_urls.iter().find(is_duplicate) {
+        return Err(Fatal::new(format!(
+            "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {url}"
+        )));
+    }
+    let mut listeners = Vec::new();
+    let mut sockets = Vec::new();
+    let addresses = client_addresses(config);
+    for (urls, url, services) in addresses.iter().flat_map(|(urls, services)| distinct(urls).map(|url| (*urls, url, *services)))
+    {
+        let security = security(config, urls, (url, services), credentials)?;
+        let (address, listener) = match url.socket_path() {
+            Some(path) => {
+                let listener = bind_unix(&path).map_err(|e| bind_failed("unix", &path, &e))?;
+                sockets.push(path.clone().into());
+                (path, Listener::Unix(listener))
+            }
+            None => bind_tcp(url, config).map_err(|e| bind_failed("tcp", url.authority(), &e))?,
+        };
+        listeners.push((address, services, security, listener));
+    }
+    drop(_entered);
+    Ok(Listeners { runtime, listeners, sockets })
+}
+
+/// Returns whether two URLs have the same listen address.
+fn same_address(a: &Url, b: &Url) -> bool {
+    a.socket_path() == b.socket_path() && a.authority() == b.authority()
+}
+
+/// Returns the first URL for each distinct listen address.
+fn distinct(urls: &[Url]) -> impl Iterator<Item = &Url> {
+    urls.iter().enumerate().filter(|(n, url)| !urls[..*n].iter().any(|other| same_address(url, other))).map(|(_, url)| url)
+}
+
+/// Returns whether a listen address serves plaintext, TLS or both, based on all `urls` that share it.
+fn security(
+    config: &Config,
+    urls: &[Url],
+    (url, services): (&Url, Protocols),
+    credentials: &Credentials,
+) -> Result<Security, Fatal> {
+    let at_address = || urls.iter().filter(|other| same_address(url, other));
+    let plain = at_address().find(|url| !url.is_tls());
+    // A plaintext metrics listener next to TLS client listeners is normal, so it gets no warning.
+    let plain_clients = plain.filter(|_| services != Protocols::Metrics);
+    if let Some(url) = plain_clients.filter(|_| !config.cert_file.is_empty() || !config.key_file.is_empty()) {
+        warn!("client-url" = %url, "scheme is http or unix while key and cert files are present; ignoring key and cert files");
+    }
+    if let Some(url) = plain_clients.filter(|_| config.client_cert_auth) {
+        let text = "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for this URL";
+        warn!("client-url" = %url, "{text}");
+    }
+    let Some(encrypted) = at_address().find(|url| url.is_tls()) else { return Ok(Security::Plain) };
+    let guard = match services {
+        Protocols::Metrics => credentials.metrics_acceptor(config)?,
+        Protocols::All | Protocols::Grpc | Protocols::Http => credentials.client_acceptor(config, encrypted)?,
+    };
+    Ok(if plain.is_some() { Security::Either(guard) } else { Security::Tls(guard) })
+}
+
+/// Returns each group of client and metrics URLs with the services that it offers.
+fn client_addresses(config: &Config) -> [(&[Url], Protocols); 3] {
+    let separate_http = !config.listen_client_http_urls.is_empty();
+    [
+        (&config.listen_client_urls, if separate_http { Protocols::Grpc } else { Protocols::All }),
+        (&config.listen_client_http_urls, Protocols::Http),
+        (&config.listen_metrics_urls, Protocols::Metrics),
+    ]
+}
+
+/// A listening socket for peer traffic, and its URL.
+pub struct PeerListener<'a> {
+    url: &'a Url,
+    socket: PeerSocket,
+}
+
+enum PeerSocket {
+    Tcp(std::net::TcpListener),
+    Unix(std::os::unix::net::UnixListener),
+}
+
+/// Listens on all peer addresses. Connections wait in the backlog until [`serve_peers`].
+///
+/// # Errors
+/// An address cannot be bound.
+pub fn listen_to_peers(config: &Config) -> Result<Vec<PeerListener<'_>>, Fatal> {
+    let runtime = single_threaded().map_err(|e| Fatal::new(format!("cannot start the network: {e}")))?;
+    let _entered = runtime.enter();
+    let listen = |url: &Url| match url.socket_path() {
+        None => {
+            let listener = tcp_socket(url, config).and_then(|socket| socket.listen(BACKLOG)?.into_std());
+            listener.map(PeerSocket::Tcp).map_err(|e| bind_failed("tcp", url.authority(), &e))
+        }
+        Some(path) => {
+            let listener = bind_unix(&path).and_then(UnixListener::into_std);
+            listener.map(PeerSocket::Unix).map_err(|e| bind_failed("unix", &path, &e))
+        }
+    };
+    config.listen_peer_urls.iter().map(|url| listen(url).map(|socket| PeerListener { url, socket })).collect()
+}
+
+/// Runs `work` while accepting and immediately closing every connection to `listeners`.
+///
+/// Members that start together ask each other about the cluster. Leaving those connections in the backlog would make them
+/// wait for one another. Refusing them would make a proxy in front of the port treat the member as down, although a Go
+/// member listens from the start.
+///
+/// # Errors
+/// The operating system provided no thread or file descriptor.
+pub fn close_connections_during<T>(listeners: &[PeerListener<'_>], work: impl FnOnce() -> T) -> Result<T, Fatal> {
+    let failed = |e: io::Error| Fatal::new(format!("cannot start the network: {e}"));
+    let runtime = single_threaded().map_err(failed)?;
+    for listener in listeners {
+        let _entered = runtime.enter();
+        match &listener.socket {
+            PeerSocket::Tcp(socket) => {
+                let socket = socket.try_clone().and_then(tokio::net::TcpListener::from_std).map_err(failed)?;
+                runtime.spawn(async move { while socket.accept().await.is_ok() {} })
+            }
+            PeerSocket::Unix(socket) => {
+                let socket = socket.try_clone().and_then(UnixListener::from_std).map_err(failed)?;
+                runtime.spawn(async move { while socket.accept().await.is_ok() {} })
+            }
+        };
+    }
+    let (working, done) = tokio::sync::oneshot::channel::<()>();
+    let closer = super::spawn("peer-closer", move || drop(runtime.block_on(done)))?;
+    let result = work();
+    drop(working);
+    // A panic in that thread has already been logged.
+    drop(closer.join());
+    Ok(result)
+}
+
+/// Starts the peer transport and serves peers on `listeners`.
+///
+/// # Errors
+/// The thread could not be spawned, a listener is unusable, or a TLS URL has no certificate.
+pub fn serve_peers(
+    config: &Config,
+    credentials: &Credentials,
+    listeners: Vec<PeerListener<'_>>,
+    local: Arc<dyn peer::LocalMember>,
+) -> Result<peer::Transport, Fatal> {
+    let failed = |e: io::Error| Fatal::new(format!("cannot serve peers: {e}"));
+    let transport = peer::Transport::start(peer_settings(config, credentials), local).map_err(failed)?;
+    for PeerListener { url, socket } in listeners {
+        let acceptor: Arc<dyn peer::Acceptor> = match url.is_tls() {
+            true => Arc::new(credentials.peer_acceptor(config, url)?),
+            false => {
+                warn_ignored_peer_tls(config, url);
+                Arc::new(peer::Plain)
+            }
+        };
+        let served = match socket {
+            PeerSocket::Tcp(listener) => transport.listen(listener, acceptor),
+            PeerSocket::Unix(listener) => transport.listen_unix(listener, acceptor),
+        };
+        served.map_err(failed)?;
+    }
+    Ok(transport)
+}
+
+/// Warns that peer TLS settings are ignored for a plaintext URL, because the operator probably expects TLS.
+fn warn_ignored_peer_tls(config: &Config, url: &Url) {
+    if !config.peer_cert_file.is_empty() || !config.peer_key_file.is_empty() {
+        warn!("peer-url" = %url, "scheme is HTTP while key and cert files are present; ignoring key and cert files");
+    }
+    if config.peer_client_cert_auth {
+        let text = "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for this URL";
+        warn!("peer-url" = %url, "{text}");
+    }
+}
+
+fn peer_settings(config: &Config, credentials: &Credentials) -> peer::Config {
+    peer::Config {
+        connector: credentials.connector.clone(),
+        dial_timeout: Duration::from_secs(1) + Duration::from_millis(config.election_timeout),
+        snapshot_rate: SNAPSHOT_RATE,
+        timeouts: peer::Timeouts { read: config.raft_read_timeout, write: config.raft_write_timeout },
+    }
+}
+
+fn bind_failed(network: &str, address: &str, e: &io::Error) -> Fatal {
+    let reason = match e.kind() {
+        io::ErrorKind::AddrInUse => "address already in use (another etcd may be running; choose another port)".into(),
+        io::ErrorKind::AddrNotAvailable => "cannot assign requested address (no local interface has this address)".into(),
+        io::ErrorKind::PermissionDenied => "permission denied".into(),
+        _ => e.to_string(),
+    };
+    Fatal::new(format!("listen {network} {address}: bind: {reason}"))
+}
+
+fn bind_tcp(url: &Url, config: &Config) -> io::Result<(String, Listener)> {
+    let listener = tcp_socket(url, config)?.listen(BACKLOG)?;
+    Ok((listener.local_addr()?.to_string(), Listener::Tcp(listener)))
+}
+
+/// Returns a TCP socket that is bound to `url` but not yet listening.
+fn tcp_socket(url: &Url, config: &Config) -> io::Result<TcpSocket> {
+    let ip = match url.host.as_str() {
+        "" => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+        "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        host => host.parse().map_err(io::Error::other)?,
+    };
+    listen::bind((ip, url.port).into(), config.socket_reuse_port)
+}
+
+/// Binds a Unix socket, first removing a stale socket file left by a crash.
+fn bind_unix(path: &str) -> io::Result<UnixListener> {
+    let leftover = std::fs::symlink_metadata(path).is_ok_and(|m| m.file_type().is_socket())
+        && std::os::unix::net::UnixStream::connect(path).is_err();
+    if leftover {
+        std::fs::remove_file(path)?;
+    }
+    UnixListener::bind(path)
+}
+
+/// Removes a Unix socket file after its listener has closed.
+pub fn remove_socket(path: &Path) {
+    if let Err(e) = std::fs::remove_file(path) {
+        warn!(error = %e, path = %path.display(), "failed to remove the socket file");
+    }
+}
+
+/// Creates a single-threaded tokio runtime.
+pub fn single_threaded() -> io::Result<Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().thread_stack_size(api::wire::STACK_BYTES).build()
+}
+
+/// Returns the number of network threads to run on this machine.
+pub fn threads() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from).min(NETWORK_THREADS_MAX)
+}
+
+/// Logs whether an address serves clients with or without TLS, using Go etcd's messages.
+fn log_client_listener(address: &str, services: Protocols, security: &Security) {
+    let traffic = match services {
+        Protocols::All => "grpc+http",
+        Protocols::Grpc => "grpc",
+        _ => "http",
+    };
+    if let Security::Plain | Security::Either(_) = security {
+        info!(traffic, address, "serving client traffic insecurely; this is strongly discouraged!");
+    }
+    if let Security::Tls(_) | Security::Either(_) = security {
+        info!(traffic, address, "serving client traffic securely");
+    }
+}
+
+/// The log level that also enables the profiling and request tracing endpoints, as in Go etcd.
+const DEBUG: &str = "debug";
+
+/// The environment variable that enables debug output in Go programs. `http2debug=2` is honored here too.
+const GODEBUG: &str = "GODEBUG";
+
+/// Returns whether the pprof endpoints are enabled, and starts heap sampling if so.
+fn init_profiling(config: &Config) -> bool {
+    if config.enable_pprof {
+        info!(path = "/debug/pprof", "pprof is enabled");
+    }
+    let served = config.enable_pprof || config.log_level == DEBUG;
+    if served && let Err(reason) = oxetcd_pprof::heap::start() {
+        warn!(error = reason, "failed to enable heap profiling");
+    }
+    served
+}
+
+/// Serves clients until SIGINT or SIGTERM, with one network thread and handler per reply receiver. Returns the signal number once open requests have finished.
+///
+/// # Errors
+/// A thread or signal handler could not be set up.
+pub fn serve(
+    config: &Config,
+    listeners: Listeners,
+    connections: usize,
+    handler: impl Fn(WorkerId) -> Handler,
+    (reply_receivers, spans): (Vec<Deliveries>, Option<Arc<dyn CallTracer>>),
+) -> Result<i32, Fatal> {
+    let failed = |e: io::Error| Fatal::new(format!("cannot serve clients: {e}"));
+    let limits = Limits {
+        max_request_bytes: usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX),
+        max_concurrent_streams: config.max_concurrent_streams,
+        keepalive_min_time: config.grpc_keepalive_min_time,
+        keepalive_interval: config.grpc_keepalive_interval,
+        keepalive_timeout: config.grpc_keepalive_timeout,
+        slow_call: config.warning_unary_request_duration,
+        election_timeout: Duration::from_millis(config.election_timeout),
+    };
+    let web = Arc::new(HttpConfig {
+        gateway: config.enable_grpc_gateway,
+        cors: config.cors.clone(),
+        host_whitelist: config.host_whitelist.clone(),
+        extensive_metrics: config.metrics == "extensive",
+        profiles: init_profiling(config),
+        traces: config.log_level == DEBUG,
+        log_headers: std::env::var(GODEBUG).is_ok_and(|value| value.contains("http2debug=2")),
+        tracer: spans,
+    });
+    let (stop, stopped) = watch::channel(false);
+    let mut conn_senders = Vec::new();
+    let mut threads = Vec::new();
+    for (worker, deliveries) in (0..).map(WorkerId).zip(reply_receivers) {
+        let (conn_sender, conn_receiver) = mpsc::unbounded_channel();
+        conn_senders.push(conn_sender);
+        let handler = Arc::new(handler(worker));
+        let (stopped, web, runtime) = (stopped.clone(), web.clone(), single_threaded().map_err(failed)?);
+        let thread = super::thread(format!("network-{}", worker.0));
+        let work = move || {
+            runtime.spawn(reply_batcher::deliver(deliveries, handler.shared.clone(), handler.readers.clone()));
+            runtime.spawn(handler.clone().wake_core());
+            runtime.block_on(grpc::serve(conn_receiver, handler, limits, web, stopped));
+            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+        };
+        threads.push(thread.spawn(work).map_err(failed)?);
+    }
+    let Listeners { runtime, listeners, sockets } = listeners;
+    let signal = runtime.block_on(async {
+        // Install the signal handlers before announcing that clients are served.
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
+        signals::enable_graceful_shutdown();
+        let conn_senders: Arc<[_]> = conn_senders.into();
+        // All listeners share one file descriptor budget.
+        let slots = grpc::ConnectionLimit::shared(connections, listeners.len());
+        for ((address, services, security, listener), slots) in listeners.into_iter().zip(slots) {
+            if services == Protocols::Metrics {
+                info!(address, "serving metrics");
+            } else {
+                log_client_listener(&address, services, &security);
+            }
+            let (conn_senders, stopped) = (conn_senders.clone(), stopped.clone());
+            tokio::spawn(async move {
+                if let Err(e) = grpc::accept(listener, (services, security), slots, &conn_senders, stopped).await {
+                    warn!(error = %e, "stopped accepting client connections");
+                }
+            });
+        }
+        let (number, name) = tokio::select! {
+            _ = interrupt.recv() => (SignalKind::interrupt(), "interrupt"),
+            _ = terminate.recv() => (SignalKind::terminate(), "terminated"),
+        };
+        info!(signal = name, "received signal; shutting down");
+        super::events::closing(config);
+        io::Result::Ok(number.as_raw_value())
+    });
+    stop.send_replace(true);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    sockets.iter().for_each(|path| remove_socket(path));
+    for thread in threads {
+        thread.join().map_err(|_| Fatal::new("a network thread panicked"))?;
+    }
+    signal.map_err(failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_timeouts_follow_flags() {
+        let (read, write) = (Duration::from_secs(7), Duration::from_secs(9));
+        let config = Config { raft_read_timeout: read, raft_write_timeout: write, ..Config::default() };
+        let credentials = Credentials::open(&config).unwrap();
+        assert_eq!(peer_settings(&config, &credentials).timeouts, peer::Timeouts { read, write });
+    }
+}

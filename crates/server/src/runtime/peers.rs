@@ -1,0 +1,382 @@
+//! Connects the peer transport to the core thread, and serves the requests that peers send to this member.
+
+use super::core::Message as CoreMessage;
+use super::heartbeats::HeartbeatMonitor;
+use super::incoming::IncomingSnapshot;
+use super::readers::{Job, Readers};
+use super::{Inbox, Shared, Responder};
+use crate::config::Url;
+use api::pb::etcdserverpb as pb;
+use api::raft::{Message, MessageType};
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use grpc::Caller;
+use grpc::peer::{ReplyReceiver, HashKv, Identity, DbSnapshotSink, LeaseInfo, ForwardedLeaseError, LocalMember, MemberInfo, Transport};
+use member::member::{Outcome, db_snapshot_name};
+use member::{Request, Response, Principal};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::TrySendError;
+use std::time::Instant;
+use store::Applied;
+use tokio::sync::oneshot;
+
+/// Maximum number of peer messages queued for the core thread. Further ones are dropped, and raft resends them.
+const MESSAGES_MAX: usize = 8192;
+
+/// A message or report from the peer transport to the core thread.
+#[derive(Debug)]
+pub enum Input {
+    Message(Message),
+    /// A raft message whose sender waits until the core has processed it.
+    Process {
+        message: Message,
+        ack: oneshot::Sender<Result<(), String>>,
+    },
+    Unreachable(u64),
+    Snapshot {
+        to: u64,
+        arrived: bool,
+    },
+    /// A peer reported that this member was removed from the cluster.
+    Removed,
+}
+
+/// The transport's interface to the member. It has its own queue to the core thread, so that client load cannot delay heartbeats.
+#[derive(Clone)]
+pub struct PeerHandler {
+    inputs: Sender<Input>,
+    /// Number of queued raft messages. Transport reports are rare and do not count against the limit.
+    waiting: Arc<AtomicUsize>,
+    /// Whether the core thread has been notified since it last drained the peer queue.
+    notified: Arc<AtomicBool>,
+    inbox: Inbox,
+    shared: Arc<Shared>,
+    readers: Readers,
+    identity: Identity,
+    snap_dir: PathBuf,
+    /// The member list that this member fetched when it joined the cluster.
+    remotes: Arc<[MemberInfo]>,
+}
+
+/// The core thread's interface to the peer transport.
+pub struct Peers {
+    inputs: Receiver<Input>,
+    waiting: Arc<AtomicUsize>,
+    notified: Arc<AtomicBool>,
+    transport: Option<Transport>,
+    shared: Arc<Shared>,
+    local_id: u64,
+    /// The peers registered with the transport, and their URLs.
+    known: BTreeMap<u64, Vec<String>>,
+    heartbeats: HeartbeatMonitor,
+}
+
+/// Creates both ends of the peer queue. The transport is added later with `Peers::attach`.
+pub fn channel(
+    inbox: Inbox,
+    shared: Arc<Shared>,
+    readers: Readers,
+    identity: Identity,
+    snap_dir: PathBuf,
+    heartbeats: HeartbeatMonitor,
+    remotes: &[MemberInfo],
+) -> (PeerHandler, Peers) {
+    let (sender, inputs) = unbounded();
+    let (waiting, notified) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
+    let local_id = identity.member;
+    let handler = PeerHandler {
+        inputs: sender,
+        waiting: waiting.clone(),
+        notified: notified.clone(),
+        inbox,
+        shared: shared.clone(),
+        readers,
+        identity,
+        snap_dir,
+        remotes: remotes.into(),
+    };
+    (handler, Peers { inputs, waiting, notified, transport: None, shared, local_id, known: BTreeMap::new(), heartbeats })
+}
+
+impl Peers {
+    /// Attaches the transport and connects it to the current members.
+    pub fn attach(&mut self, transport: Transport, applied: &Applied) {
+        self.transport = Some(transport);
+        self.sync_members(applied);
+    }
+
+    /// Returns whether peer input is queued.
+    pub fn has_input(&self) -> bool {
+        !self.inputs.is_empty()
+    }
+
+    /// Drains the queued peer input without blocking.
+    pub fn drain(&self) -> impl Iterator<Item = Input> {
+        self.notified.store(false, Ordering::SeqCst);
+        self.inputs.try_iter().inspect(|input| {
+            if let Input::Message(_) | Input::Process { .. } = input {
+                self.waiting.fetch_sub(1, Ordering::Relaxed);
+            }
+        })
+    }
+
+    /// Sends raft messages to peers.
+    pub fn send(&mut self, messages: Vec<Message>) {
+        self.heartbeats.observe(&messages, Instant::now());
+        if let Some(transport) = self.transport.as_ref().filter(|_| !messages.is_empty()) {
+            transport.send(messages);
+        }
+    }
+
+    /// Sends a `MsgSnap` with a database snapshot of `applied`, which must be the state that was flushed for it.
+    pub fn send_snapshot(&self, message: Message, applied: &Applied) {
+        if let Some(transport) = &self.transport {
+            transport.send_snapshot(message, Arc::new(self.shared.db_snapshots.open(|| applied.db_snapshot())));
+        }
+    }
+
+    /// Adds, updates and removes transport peers to match the membership in `applied`.
+    pub fn sync_members(&mut self, applied: &Applied) {
+        let Some(transport) = &self.transport else { return };
+        let members = applied.members().into_iter().filter(|m| m.id != self.local_id);
+        let current: BTreeMap<u64, Vec<String>> = members.map(|m| (m.id, m.peer_ur_ls)).collect();
+        for id in self.known.keys().filter(|id| !current.contains_key(id)) {
+            transport.remove_peer(*id);
+        }
+        for (id, urls) in &current {
+            let outcome = match self.known.get(id) {
+                None => transport.add_peer(*id, urls),
+                // Add the peer first, because it was never added if its previous URLs were invalid.
+                Some(before) if before != urls => {
+                    transport.add_peer(*id, urls).and_then(|()| transport.update_peer(*id, urls))
+                }
+                Some(_) => Ok(()),
+            };
+            if let Err(e) = outcome {
+                tracing::error!(
+                    "member-id" = format!("{id:x}"),
+                    error = e,
+                    "failed to add peer to the transport; update its peer URLs"
+                );
+            }
+        }
+        self.known = current;
+    }
+
+    /// Returns the time at which each connected peer became active, on the driver's clock.
+    pub fn active_since_ms(&self, now_ms: u64) -> BTreeMap<u64, u64> {
+        let Some(transport) = &self.transport else { return BTreeMap::new() };
+        let now = Instant::now();
+        let since = |id: &u64| {
+            let elapsed = now.saturating_duration_since(transport.active_since(*id)?).as_millis();
+            Some((*id, now_ms.saturating_sub(u64::try_from(elapsed).unwrap_or(u64::MAX))))
+        };
+        self.known.keys().filter_map(since).collect()
+    }
+
+    /// Stops the peer transport.
+    pub fn stop(&self) {
+        if let Some(transport) = &self.transport {
+            transport.stop();
+        }
+    }
+}
+
+impl PeerHandler {
+    fn send_to_core(&self, input: Input) -> bool {
+        let sent = self.inputs.send(input).is_ok();
+        // No wakeup is needed if the inbox is full: the core is about to run, and it drains the peer queue first.
+        if !self.notified.swap(true, Ordering::SeqCst) {
+            drop(self.inbox.try_send(CoreMessage::Peers));
+        }
+        sent
+    }
+
+    fn try_reserve(&self) -> bool {
+        let reserved = self.waiting.fetch_add(1, Ordering::Relaxed) < MESSAGES_MAX;
+        if !reserved {
+            self.waiting.fetch_sub(1, Ordering::Relaxed);
+        }
+        reserved
+    }
+
+    /// Returns whether `message` is a `MsgSnap` whose database file was not received. Installing it would be fatal.
+    fn is_missing_db_snapshot(&self, message: &Message) -> bool {
+        let index = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.metadata.index);
+        let missing = message.kind == MessageType::MsgSnap && !self.snap_dir.join(db_snapshot_name(index)).exists();
+        if missing {
+            tracing::warn!("from" = format!("{:x}", message.from), index, "dropped snapshot message because its database file is missing");
+        }
+        missing
+    }
+
+    /// Sends a request to the core thread as root. `convert` maps the result to the peer's response.
+    fn call<T: Send + 'static>(
+        &self,
+        request: Request,
+        convert: impl FnOnce(Outcome) -> T + Send + 'static,
+    ) -> ReplyReceiver<T> {
+        self.call_as(Principal::Member, request, convert)
+    }
+
+    fn call_as<T: Send + 'static>(
+        &self,
+        principal: Principal,
+        request: Request,
+        convert: impl FnOnce(Outcome) -> T + Send + 'static,
+    ) -> ReplyReceiver<T> {
+        let (out, receiver) = oneshot::channel();
+        // Ignore the send error if the peer has disconnected.
+        let responder = Responder::callback(move |outcome| drop(out.send(convert(outcome))));
+        match self.inbox.try_send(CoreMessage::Call { responder, principal, request }) {
+            Ok(()) => {}
+            Err(TrySendError::Full(call) | TrySendError::Disconnected(call)) => {
+                super::handler::reject(call, api::Error::RequestTooManyRequests);
+            }
+        }
+        receiver
+    }
+}
+
+fn lease_error(e: &api::Error) -> ForwardedLeaseError {
+    match e {
+        api::Error::LeaseNotFound => ForwardedLeaseError::NotFound,
+        api::Error::NoLeader | api::Error::NotLeader => ForwardedLeaseError::NotPrimary,
+        other => ForwardedLeaseError::Other(other.to_string()),
+    }
+}
+
+fn infos(members: Vec<pb::Member>) -> Vec<MemberInfo> {
+    let info = |m: pb::Member| MemberInfo {
+        id: m.id,
+        peer_urls: m.peer_ur_ls,
+        is_learner: m.is_learner,
+        name: m.name,
+        client_urls: m.client_ur_ls,
+    };
+    members.into_iter().map(info).collect()
+}
+
+fn unexpected(response: &Response) -> api::Error {
+    api::Error::Other(format!("internal error: unexpected response: {response:?}").into())
+}
+
+impl LocalMember for PeerHandler {
+    fn identity(&self) -> Identity {
+        self.identity.clone()
+    }
+
+    fn receive(&self, message: Message) -> bool {
+        !self.is_missing_db_snapshot(&message) && self.try_reserve() && self.send_to_core(Input::Message(message))
+    }
+
+    fn process(&self, message: Message) -> ReplyReceiver<Result<(), String>> {
+        let (ack, receiver) = oneshot::channel();
+        if self.is_missing_db_snapshot(&message) {
+            drop(ack.send(Err("snapshot messages must be sent to /raft/snapshot together with their database".into())));
+        } else if self.try_reserve() {
+            self.send_to_core(Input::Process { message, ack });
+        } else {
+            drop(ack.send(Err("raft message queue is full".into())));
+        }
+        receiver
+    }
+
+    fn report_unreachable(&self, id: u64) {
+        self.send_to_core(Input::Unreachable(id));
+    }
+
+    fn report_snapshot(&self, id: u64, arrived: bool) {
+        self.send_to_core(Input::Snapshot { to: id, arrived });
+    }
+
+    fn is_removed(&self, id: u64) -> bool {
+        self.shared.applied.load().is_removed(id)
+    }
+
+    fn on_removed(&self) {
+        self.send_to_core(Input::Removed);
+    }
+
+    /// Returns the member list. Right after joining, falls back to the list fetched at startup, because a joining Go etcd member would treat an empty list as final.
+    fn members(&self) -> Vec<MemberInfo> {
+        let members = infos(self.shared.applied.load().members());
+        if members.is_empty() { self.remotes.to_vec() } else { members }
+    }
+
+    fn versions(&self) -> (String, String) {
+        super::handler::versions(&self.shared)
+    }
+
+    /// Handles a promotion that another member forwarded, authorizing it with the original client's token.
+    fn promote(&self, id: u64, token: Option<String>) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
+        let caller = Caller { token: token.as_deref().map(|token| grpc::bare_token(token).into()), ..Caller::default() };
+        let principal = self.shared.auth.authenticate_now(&caller, &self.shared.applied.load());
+        self.call_as(principal, Request::MemberPromote(pb::MemberPromoteRequest { id }), |outcome| match outcome? {
+            Response::MemberPromote(r) => Ok(infos(r.members)),
+            other => Err(unexpected(&other)),
+        })
+    }
+
+    fn hash_kv(&self, revision: i64) -> ReplyReceiver<Result<HashKv, api::Error>> {
+        let (out, receiver) = oneshot::channel();
+        let responder = Responder::callback(move |outcome: Outcome| {
+            let result = outcome.and_then(|response| match response {
+                Response::HashKv(r) => Ok(HashKv {
+                    revision: r.header.map_or(0, |header| header.revision),
+                    hash: r.hash,
+                    compact_revision: r.compact_revision,
+                    hash_revision: r.hash_revision,
+                }),
+                other => Err(unexpected(&other)),
+            });
+            drop(out.send(result));
+        });
+        let request = Request::HashKv(pb::HashKvRequest { revision });
+        self.readers.run(Job::Read { responder, principal: Principal::Member, request });
+        receiver
+    }
+
+    fn renew_lease(&self, id: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
+        failpoint::point!("beforeServeHTTPLeaseRenew");
+        self.call(Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }), |outcome| match outcome {
+            Ok(Response::LeaseKeepAlive(r)) if r.ttl > 0 => Ok(r.ttl),
+            Ok(Response::LeaseKeepAlive(_)) => Err(ForwardedLeaseError::NotFound),
+            Ok(other) => Err(lease_error(&unexpected(&other))),
+            Err(e) => Err(lease_error(&e)),
+        })
+    }
+
+    fn lease_time_to_live(&self, id: i64, keys: bool) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
+        failpoint::point!("beforeLookupWhenForwardLeaseTimeToLive");
+        self.call(Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys }), |outcome| match outcome {
+            Ok(Response::LeaseTimeToLive(r)) if r.ttl >= 0 => {
+                Ok(LeaseInfo { ttl: r.ttl, granted_ttl: r.granted_ttl, keys: r.keys })
+            }
+            Ok(Response::LeaseTimeToLive(_)) => Err(ForwardedLeaseError::NotFound),
+            Ok(other) => Err(lease_error(&unexpected(&other))),
+            Err(e) => Err(lease_error(&e)),
+        })
+    }
+
+    fn downgrade_enabled(&self) -> ReplyReceiver<Result<bool, String>> {
+        let shared = self.shared.clone();
+        self.call(Request::MemberList(pb::MemberListRequest { linearizable: true }), move |outcome| match outcome {
+            Ok(_) => Ok(shared.applied.load().downgrade().enabled),
+            Err(e) => Err(e.to_string()),
+        })
+    }
+
+    fn receive_db_snapshot(&self, message: &Message) -> io::Result<Box<dyn DbSnapshotSink>> {
+        let snapshot = message.snapshot.as_ref().ok_or_else(|| io::Error::other("no snapshot in the message"))?;
+        Ok(Box::new(IncomingSnapshot::create(&self.snap_dir, snapshot.metadata.index)?))
+    }
+}
+
+/// Converts URLs to strings.
+pub fn url_strings(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(Url::to_string).collect()
+}

@@ -1,0 +1,305 @@
+//! Reader threads, which run the reads that take too long for a network thread. Each read uses the newest published state.
+//!
+//! Each kind of read has its own pool, so that one kind cannot delay another: lists, single keys, watch history, database
+//! hashes and database snapshots. Identical lists that are waiting in the queue [share one read](RangeCoalescer).
+//!
+//! A reader never waits for a client. Streams submit one bounded step at a time (see [`super::streams`]).
+
+use super::throttle::Throttle;
+use super::coalesce::RangeCoalescer;
+use super::queue::{Sender, queue};
+use super::{Shared, Responder, background, core::die, slow};
+use api::pb::etcdserverpb as pb;
+use grpc::metrics;
+use member::member::Outcome;
+use member::{Request, Response, Principal, access, read};
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::mpsc::TrySendError;
+use std::time::{Duration, Instant};
+use store::watch::{HistoryJob, HistoryResult};
+use store::{Applied, Error, Kind, YieldHook, CancelCheck};
+use tokio::sync::oneshot;
+
+/// Maximum number of reads queued for a reader pool. Further reads fail with `too many requests`.
+const QUEUE_MAX: usize = 16_384;
+/// Maximum number of queued Hash and HashKV requests.
+const HASHES_MAX: usize = 64;
+/// Threads that read and hash database snapshots for clients.
+const SNAPSHOT_THREADS: usize = 2;
+/// Factor by which watch history reads are charged against the background CPU share. It accounts for the hub and network threads that forward the events.
+const HISTORY_WEIGHT: u32 = 2;
+/// Throttling cost of sending a shared result to one more client, expressed in bytes of work.
+const RESPONSE_COST_BYTES: usize = 4 << 10;
+
+/// A job for a reader thread.
+pub enum Job {
+    Read {
+        responder: Responder,
+        principal: Principal,
+        request: Request,
+    },
+    History {
+        job: HistoryJob,
+        reply: super::hub::Feed,
+    },
+    /// Reads the next chunks of a RangeStream or Snapshot stream.
+    Step(Box<dyn FnOnce(YieldHook<'_>) + Send>),
+}
+
+/// An item in a reader pool's queue.
+enum Task {
+    Job(Job),
+    /// A range read that serves all clients [waiting for the same request](RangeCoalescer).
+    List(pb::RangeRequest),
+}
+
+/// A client that waits for the result of a unary read.
+type Waiter = (Responder, Principal);
+
+/// A handle to the reader thread pools.
+#[derive(Clone)]
+pub struct Readers {
+    lists: Sender<Task>,
+    keys: Sender<Task>,
+    history: Sender<Task>,
+    hashes: Sender<Task>,
+    snapshots: Sender<Task>,
+    coalescer: Arc<RangeCoalescer<Waiter>>,
+}
+
+impl Readers {
+    /// Starts `threads` threads each for lists and single-key reads, plus the threads for watch history, hashes and snapshots.
+    ///
+    /// # Errors
+    /// A thread could not be spawned.
+    pub fn start(threads: usize, shared: &Arc<Shared>) -> std::io::Result<Readers> {
+        let coalescer = Arc::new(RangeCoalescer::new(QUEUE_MAX));
+        let pool = |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &coalescer);
+        Ok(Readers {
+            lists: pool("lister", threads, QUEUE_MAX)?,
+            keys: pool("reader", threads, QUEUE_MAX)?,
+            history: pool("historian", 1, QUEUE_MAX)?,
+            hashes: pool("hasher", 1, HASHES_MAX)?,
+            snapshots: pool("snapshot", SNAPSHOT_THREADS, QUEUE_MAX)?,
+            coalescer,
+        })
+    }
+
+    /// Queues a read.
+    pub fn run(&self, job: Job) {
+        let pool = match job {
+            // Watch history reads must not be dropped, so they bypass the limit. Only one is in flight at a time.
+            Job::History { .. } => return drop(self.history.send(Task::Job(job))),
+            Job::Read { responder, principal, request: Request::Range(range) } if !range.range_end.is_empty() => {
+                return self.list(range, (responder, principal));
+            }
+            Job::Read { request: Request::Hash(_) | Request::HashKv(_), .. } => &self.hashes,
+            Job::Read { request: Request::Range(_) | Request::MemberList(_), .. } => &self.keys,
+            Job::Read { .. } | Job::Step(_) => &self.lists,
+        };
+        self.queue(pool, Task::Job(job));
+    }
+
+    fn list(&self, range: pb::RangeRequest, waiter: Waiter) {
+        match self.coalescer.join(range, waiter) {
+            Ok(Some(range)) => self.queue(&self.lists, Task::List(range)),
+            Ok(None) => {}
+            Err((responder, _)) => responder.respond(Err(api::Error::RequestTooManyRequests)),
+        }
+    }
+
+    fn queue(&self, pool: &Sender<Task>, task: Task) {
+        let (task, error) = match pool.try_send(task) {
+            Ok(()) => return,
+            Err(TrySendError::Full(task)) => (task, api::Error::RequestTooManyRequests),
+            Err(TrySendError::Disconnected(task)) => (task, api::Error::Stopped),
+        };
+        match task {
+            Task::Job(job) => job.reject(error),
+            Task::List(range) => {
+                self.coalescer.take(&range).into_iter().for_each(|(responder, _)| responder.respond(Err(error.clone())));
+            }
+        }
+    }
+
+    /// Runs one step of a RangeStream on a reader thread.
+    pub async fn range_step<T: Send + 'static>(
+        &self,
+        step: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
+    ) -> Result<T, api::Error> {
+        run_step(&self.lists, step).await
+    }
+
+    /// Runs one step of a Snapshot stream. These have their own threads, so that no volume of lists can delay a backup.
+    pub async fn snapshot_step<T: Send + 'static>(
+        &self,
+        step: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
+    ) -> Result<T, api::Error> {
+        run_step(&self.snapshots, step).await
+    }
+}
+
+async fn run_step<T: Send + 'static>(
+    pool: &Sender<Task>,
+    step: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
+) -> Result<T, api::Error> {
+    let (out, result) = oneshot::channel();
+    let job = Job::Step(Box::new(move |yield_hook| {
+        if !out.is_closed() {
+            drop(out.send(step(yield_hook)));
+        }
+    }));
+    // The queue limit does not apply, because each open stream has at most one step queued.
+    pool.send(Task::Job(job)).map_err(|_| api::Error::Stopped)?;
+    result.await.unwrap_or(Err(api::Error::Stopped))
+}
+
+impl Job {
+    fn reject(self, error: api::Error) {
+        if let Job::Read { responder, .. } = self {
+            responder.respond(Err(error));
+        }
+    }
+}
+
+/// Spawns a pool of reader threads that share one queue, and returns its sender.
+fn pool(
+    name: &str,
+    threads: usize,
+    waiting_max: usize,
+    shared: &Arc<Shared>,
+    coalescer: &Arc<RangeCoalescer<Waiter>>,
+) -> std::io::Result<Sender<Task>> {
+    let (tasks, waiting) = queue(waiting_max);
+    for n in 0..threads {
+        let (shared, waiting, coalescer) = (shared.clone(), waiting.clone(), coalescer.clone());
+        background(format!("{name}-{n}"), move || {
+            super::memory::use_background_arena();
+            let throttle = Throttle::new(shared.clone());
+            for task in waiting.iter() {
+                throttle.begin();
+                track_open_read(|| match task {
+                    Task::Job(job) => run_job(&shared, job, &throttle),
+                    Task::List(range) => serve_read(&shared, coalescer.take(&range), &Request::Range(range), &throttle),
+                });
+            }
+        })?;
+    }
+    Ok(tasks)
+}
+
+fn track_open_read(read: impl FnOnce()) {
+    metrics::OPEN_READS.add(1);
+    read();
+    metrics::OPEN_READS.add(-1);
+}
+
+fn run_job(shared: &Shared, job: Job, throttle: &Throttle) {
+    let yield_hook: YieldHook<'_> = &|bytes| throttle.step(bytes);
+    match job {
+        Job::Read { responder, principal, request } => serve_read(shared, vec![(responder, principal)], &request, throttle),
+        Job::Step(step) => step(yield_hook),
+        Job::History { job, reply } => {
+            throttle.set_weight(HISTORY_WEIGHT);
+            let applied = shared.applied.load_full();
+            let current_revision = || shared.applied.load().revision();
+            let result: HistoryResult = match job.run_throttled(&*applied, yield_hook, &current_revision) {
+                Ok(result) => result,
+                Err(e) => die(&member::Fatal::new(e.to_string())),
+            };
+            let until = result.throttle_until();
+            reply.history(result);
+            applied.drop_throttled(&|bytes| {
+                if current_revision() <= until {
+                    yield_hook(bytes);
+                }
+            });
+        }
+    }
+}
+
+/// Executes `request` once and sends the result to all `waiters`.
+fn serve_read(shared: &Shared, waiters: Vec<Waiter>, request: &Request, throttle: &Throttle) {
+    let yield_hook: YieldHook<'_> = &|bytes| throttle.step(bytes);
+    let applied = shared.applied.load_full();
+    let responders = permitted(waiters, request, &applied);
+    if !responders.is_empty() {
+        let canceled = Cell::new(0);
+        let keep_going: CancelCheck<'_> = &|bytes| {
+            yield_hook(bytes);
+            canceled.set(canceled.get() + responders[canceled.get()..].iter().take_while(|responder| !responder.is_awaited()).count());
+            canceled.get() < responders.len()
+        };
+        let started = Instant::now();
+        let outcome = read::run_encoded(&applied, request.clone(), keep_going).map_err(|e| match e {
+            Error::Refused(e) => e,
+            Error::Fatal(text) => die(&member::Fatal::new(text)),
+        });
+        for (n, (outcome, responder)) in std::iter::repeat_n(outcome, responders.len()).zip(responders).enumerate() {
+            if n > 0 {
+                yield_hook(RESPONSE_COST_BYTES);
+            }
+            observe(request, &outcome, (responder.started(), started), shared.slow_apply);
+            responder.respond(outcome);
+        }
+    }
+    applied.drop_throttled(yield_hook);
+}
+
+/// Returns the responders of the clients that are still waiting and are authorized in `applied`, which may be newer than the state that admitted them. Canceled reads are skipped so that they do not compete with their own retries.
+fn permitted(waiters: Vec<Waiter>, request: &Request, applied: &Applied) -> Vec<Responder> {
+    let mut responders = Vec::with_capacity(waiters.len());
+    for (responder, principal) in waiters.into_iter().filter(|(responder, _)| responder.is_awaited()) {
+        match access::check_read(&principal, request, applied) {
+            Ok(()) => responders.push(responder),
+            Err(e) => responder.respond(Err(e)),
+        }
+    }
+    responders
+}
+
+/// Records the metrics of a finished read, and logs it if it was slow.
+pub fn observe(request: &Request, outcome: &Outcome, (received, started): (Option<Instant>, Instant), slow: Duration) {
+    if let Request::Range(_) | Request::Txn(_) = request {
+        slow::log_read(request, outcome.as_ref().map_err(ToString::to_string), (received, started), slow);
+    }
+    match (request, outcome) {
+        (Request::Range(_), _) => {
+            metrics::RANGES.inc();
+            metrics::RANGE.get(Kind::Range, outcome.is_ok()).observe_seconds(started.elapsed());
+        }
+        (Request::Hash(_), _) => metrics::HASH.observe_seconds(started.elapsed()),
+        (Request::HashKv(_), _) => metrics::HASH_KV.observe_seconds(started.elapsed()),
+        (_, Ok(Response::Txn(response))) => metrics::RANGES.add(count_ranges(response)),
+        _ => {}
+    }
+}
+
+/// Counts the range operations that a transaction executed, including nested ones.
+fn count_ranges(txn: &pb::TxnResponse) -> u64 {
+    let count = |op: &pb::ResponseOp| match &op.response {
+        Some(pb::response_op::Response::ResponseRange(_)) => 1,
+        Some(pb::response_op::Response::ResponseTxn(inner)) => count_ranges(inner),
+        _ => 0,
+    };
+    txn.responses.iter().map(count).sum()
+}
+
+impl Responder {
+    /// Returns `false` if this is a unary call that the client has canceled.
+    fn is_awaited(&self) -> bool {
+        !matches!(self, Responder::Unary { out, .. } if out.is_closed())
+    }
+
+    /// Sends the result to the caller. Does nothing if the caller has stopped waiting.
+    pub fn respond(self, result: Result<Response, api::Error>) {
+        match (self, result) {
+            (Responder::Unary { out, .. }, result) => drop(out.send(result)),
+            (Responder::Callback(then), result) => (then.0)(result),
+            (Responder::RangeStream { out, .. }, Err(e)) => drop(out.send(Err(e))),
+            (Responder::Snapshot(out), Err(e)) => drop(out.send(Err(e))),
+            (Responder::RangeStream { .. } | Responder::Snapshot(_), Ok(_)) => {}
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Batches what the core thread sends to network threads: responses, and reads that are ready to run.
+//!
+//! Waking a sleeping thread costs more than serving a small read, and tokio does so for each task woken from another thread. A batch needs only one wakeup. The network thread then wakes each task with a cheap push onto its local queue.
+//!
+//! The queue needs no limit, because it holds only results for open calls, which the per-connection stream limits bound.
+
+use super::readers::{Job, Readers, observe};
+use super::{Shared, Responder, trace};
+use member::member::Outcome;
+use member::{Request, Principal, access, read};
+use std::sync::Arc;
+use std::time::Instant;
+use tokio::sync::{mpsc, oneshot};
+
+/// Number of responses or small reads, a few microseconds each, that a network thread handles before polling sockets and timers.
+const BATCH_MAX: usize = 64;
+
+/// The index of a network thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WorkerId(pub u8);
+
+/// A response or a ready read, sent from the core thread to a network thread.
+#[derive(Debug)]
+pub enum Delivery {
+    Response {
+        out: oneshot::Sender<Outcome>,
+        result: Outcome,
+        /// When the request was received.
+        started: Instant,
+    },
+    /// A read that may now run against the latest published state.
+    Read { responder: Responder, principal: Principal, request: Request },
+}
+
+/// The channel on which a network thread receives batches from the core thread.
+pub type Deliveries = mpsc::UnboundedReceiver<Vec<Delivery>>;
+
+/// Collects responses and reads for each network thread until [`ReplyBatcher::flush`].
+#[derive(Debug)]
+pub struct ReplyBatcher {
+    workers: Arc<[mpsc::UnboundedSender<Vec<Delivery>>]>,
+    batches: Vec<Vec<Delivery>>,
+}
+
+/// Creates a reply batcher and one receiver for each of `workers` network threads.
+pub fn channels(workers: usize) -> (ReplyBatcher, Vec<Deliveries>) {
+    let (senders, receivers): (Vec<_>, Vec<_>) = (0..workers).map(|_| mpsc::unbounded_channel()).unzip();
+    let batches = senders.iter().map(|_| Vec::new()).collect();
+    (ReplyBatcher { workers: senders.into(), batches }, receivers)
+}
+
+impl ReplyBatcher {
+    /// Queues a unary response for the next [`ReplyBatcher::flush`]. Other responders complete immediately.
+    pub fn respond(&mut self, responder: Responder, result: Outcome) {
+        match responder {
+            Responder::Unary { out, worker, started } => self.push(worker, Delivery::Response { out, result, started }),
+            stream => stream.respond(result),
+        }
+    }
+
+    /// Queues a read for the network thread that received it. Returns the read to the caller if it did not come from one.
+    pub fn read(&mut self, responder: Responder, principal: Principal, request: Request) -> Option<(Responder, Principal, Request)> {
+        let (Responder::Unary { worker, .. } | Responder::RangeStream { worker, .. }) = &responder else {
+            return Some((responder, principal, request));
+        };
+        self.push(*worker, Delivery::Read { responder, principal, request });
+        None
+    }
+
+    fn push(&mut self, worker: WorkerId, delivery: Delivery) {
+        self.batches[usize::from(worker.0)].push(delivery);
+    }
+
+    /// Sends the collected batches. Errors are ignored, because a network thread that has exited has no open calls.
+    pub fn flush(&mut self) {
+        for (worker, batch) in self.workers.iter().zip(&mut self.batches) {
+            if !batch.is_empty() {
+                drop(worker.send(std::mem::take(batch)));
+            }
+        }
+    }
+}
+
+/// Receives batches on a network thread, completing calls and running cheap reads inline.
+pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: Readers) {
+    while let Some(batch) = deliveries.recv().await {
+        let now = Instant::now();
+        for (n, delivery) in batch.into_iter().enumerate() {
+            match delivery {
+                Delivery::Response { out, result, started } => {
+                    if let Ok(response) = &result {
+                        trace::log_write(response, started, now);
+                    }
+                    // Ignore the error if the client has canceled the call.
+                    drop(out.send(result));
+                }
+                Delivery::Read { responder, principal, request } => run_read(&shared, &readers, responder, principal, request),
+            }
+            if n % BATCH_MAX == BATCH_MAX - 1 {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+}
+
+/// Runs a read on this thread if it is cheap, and otherwise queues it for a reader thread.
+pub fn run_read(shared: &Shared, readers: &Readers, responder: Responder, principal: Principal, request: Request) {
+    shared.activity.record();
+    if let Responder::RangeStream { out, .. } = responder {
+        // A RangeStream performs its own reads and only needs the signal to start.
+        return drop(out.send(Ok(principal)));
+    }
+    let applied = shared.applied.load();
+    if let Err(e) = access::check_read(&principal, &request, &applied) {
+        return responder.respond(Err(e));
+    }
+    let started = Instant::now();
+    let outcome = match read::try_inline(&applied, &request) {
+        Some(Ok(response)) => Ok(response),
+        Some(Err(store::Error::Refused(e))) => Err(e),
+        Some(Err(store::Error::Fatal(text))) => super::core::die(&member::Fatal::new(text)),
+        None => return readers.run(Job::Read { responder, principal, request }),
+    };
+    observe(&request, &outcome, (responder.started(), started), shared.slow_apply);
+    responder.respond(outcome);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn responder(worker: u8) -> (Responder, oneshot::Receiver<Outcome>) {
+        let (out, response) = oneshot::channel();
+        (Responder::unary(out, WorkerId(worker)), response)
+    }
+
+    #[test]
+    fn each_worker_receives_one_ordered_batch() {
+        let (mut batcher, mut deliveries) = channels(2);
+        let mut responses = Vec::new();
+        for (n, worker) in [1, 0, 1, 1].into_iter().enumerate() {
+            let (responder, response) = responder(worker);
+            batcher.respond(responder, Err(api::Error::Other(n.to_string().into())));
+            responses.push(response);
+        }
+        assert!(deliveries.iter_mut().all(|d| d.is_empty()), "nothing should be sent before the flush");
+        batcher.flush();
+        let texts = |batch: Vec<Delivery>| -> Vec<String> {
+            let text = |delivery| match delivery {
+                Delivery::Response { result, .. } => result.unwrap_err().to_string(),
+                Delivery::Read { .. } => unreachable!("no reads were queued"),
+            };
+            batch.into_iter().map(text).collect()
+        };
+        assert_eq!(texts(deliveries[0].try_recv().unwrap()), ["1"]);
+        assert_eq!(texts(deliveries[1].try_recv().unwrap()), ["0", "2", "3"]);
+        batcher.flush();
+        assert!(deliveries.iter_mut().all(|d| d.is_empty()), "an empty batch is not sent");
+    }
+
+    #[test]
+    fn only_client_reads_go_to_network_threads() {
+        let (mut batcher, _deliveries) = channels(1);
+        let stream = Responder::RangeStream { out: oneshot::channel().0, worker: WorkerId(0) };
+        let request = Request::Range(Default::default());
+        assert!(batcher.read(Responder::callback(drop), Principal::Anonymous, request.clone()).is_some());
+        assert!(batcher.read(stream, Principal::Anonymous, request.clone()).is_none());
+        assert!(batcher.read(responder(0).0, Principal::Anonymous, request).is_none());
+    }
+}

@@ -1,0 +1,279 @@
+//! Builds the client and peer TLS configuration from the flags, including self-signed certificates. Error messages match Go etcd's.
+
+use super::join::reverse_resolver;
+use crate::config::{Config, Url, gates::Gate, join_urls, tls_version};
+use grpc::metrics::KeyFileStats;
+use grpc::{TlsPolicy, peer};
+use member::Fatal;
+use std::net::IpAddr;
+use std::sync::Arc;
+use tls::{CertStore, Settings, self_signed_cert};
+use tracing::{info, warn};
+
+/// ALPN protocols offered to clients: HTTP/2 for gRPC, and HTTP/1.1.
+const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
+
+/// The loaded TLS certificates and keys for client and peer connections.
+#[derive(Clone)]
+pub struct Credentials {
+    /// TLS files for client listeners, or `None` if clients are served without TLS.
+    pub clients: Option<Arc<CertStore>>,
+    /// TLS files for dialing peers. They are also used to serve peers if they include a certificate.
+    pub peers: Arc<CertStore>,
+    pub connector: Arc<dyn peer::Connector>,
+}
+
+impl Credentials {
+    /// Loads the TLS files, generating self-signed certificates if auto TLS is enabled.
+    ///
+    /// # Errors
+    /// A file is missing, or a certificate and key do not match.
+    pub fn open(config: &Config) -> Result<Credentials, Fatal> {
+        let (clients, peers) = (client_settings(config)?, peer_settings(config)?);
+        let urls = [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
+        let is_needed = urls.into_iter().flatten().any(Url::is_tls);
+        let clients = match (!clients.is_empty()).then(|| CertStore::open(clients)).transpose() {
+            // Go etcd does not read files that no listener uses.
+            Err(error) if !is_needed => {
+                warn!(error, "ignoring unusable client TLS files because no client URL uses TLS");
+                None
+            }
+            opened => opened.map_err(Fatal::new)?,
+        };
+        let peers = CertStore::open(peers).map_err(Fatal::new)?;
+        let connector = Arc::new(peer::PeerConnector::new(peers.clone(), local_address(config)));
+        Ok(Credentials { clients, peers, connector })
+    }
+
+    /// Returns expiry and reload metrics for the client and peer TLS files. Sets without a certificate are omitted.
+    pub fn stats(&self) -> Vec<KeyFileStats> {
+        let sets = self.clients.iter().map(|live| ("client", live)).chain([("peer", &self.peers)]);
+        let stats = |(side, live): (&'static str, &Arc<CertStore>)| KeyFileStats {
+            side,
+            days: live.expiries().into_iter().map(|expiry| (expiry.file, expiry.days)).collect(),
+            reloads: live.reloads(),
+            failures: live.failures(),
+            stale: live.reload_error().is_some(),
+        };
+        sets.map(stats).filter(|stats| !stats.days.is_empty()).collect()
+    }
+
+    /// Returns the TLS acceptor for client URL `url`.
+    ///
+    /// # Errors
+    /// The server certificate or a required trusted CA is missing.
+    pub fn client_acceptor(&self, config: &Config, url: &Url) -> Result<TlsPolicy, Fatal> {
+        let missing = || {
+            Fatal::new(format!(
+                "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
+            ))
+        };
+        let live = self.clients.clone().ok_or_else(missing)?;
+        let server = tls::Server::new(live, PROTOCOLS).map_err(Fatal::new)?;
+        Ok(TlsPolicy { server: Arc::new(server), client_cert_auth: config.client_cert_auth, addresses: None })
+    }
+
+    /// Returns the TLS acceptor for `--listen-metrics-urls`. It uses the client TLS settings, and also checks certificate SANs against the remote address.
+    ///
+    /// # Errors
+    /// The server certificate or a required trusted CA is missing.
+    pub fn metrics_acceptor(&self, config: &Config) -> Result<TlsPolicy, Fatal> {
+        let missing =
+            || Fatal::new("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url");
+        let live = self.clients.clone().ok_or_else(missing)?;
+        let server = Arc::new(tls::Server::new(live, PROTOCOLS).map_err(Fatal::new)?);
+        let addresses = metrics_san_resolver(config);
+        Ok(TlsPolicy { server, client_cert_auth: false, addresses })
+    }
+
+    /// Returns the TLS acceptor for peer URL `url`.
+    ///
+    /// # Errors
+    /// The peer certificate or a required trusted CA is missing.
+    pub fn peer_acceptor(&self, config: &Config, url: &Url) -> Result<peer::TlsAcceptor, Fatal> {
+        let addresses = peer_san_resolver(config);
+        let failed = |reason| Fatal::new(format!("cannot listen on TLS for {}: {reason}", url.authority()));
+        peer::TlsAcceptor::new(self.peers.clone(), addresses).map_err(failed)
+    }
+}
+
+/// Returns the resolver for checking a peer certificate's SANs against the remote address, or `None` if that check is disabled.
+fn peer_san_resolver(config: &Config) -> Option<tls::ReverseLookup> {
+    (!config.peer_skip_client_san_verification).then(reverse_resolver)
+}
+
+/// Returns the resolver for checking a metrics client certificate's SANs against the remote address, or `None` if that check is disabled.
+fn metrics_san_resolver(config: &Config) -> Option<tls::ReverseLookup> {
+    (!config.client_skip_client_san_verification).then(reverse_resolver)
+}
+
+/// Returns the source address for peer connections (feature gate `SetMemberLocalAddr`, etcd `InferLocalAddr`): the first IP in `--initial-advertise-peer-urls` that is neither loopback nor unspecified.
+fn local_address(config: &Config) -> Option<IpAddr> {
+    if !config.enabled(Gate::SetMemberLocalAddr) {
+        return None;
+    }
+    let urls = join_urls(&config.initial_advertise_peer_urls);
+    info!("advertise-peer-urls" = urls, "searching for a suitable member local address in AdvertisePeerURLs");
+    let addresses = config.initial_advertise_peer_urls.iter().filter_map(|url| url.host.parse::<IpAddr>().ok());
+    let found = addresses.into_iter().find(|ip| !ip.is_loopback() && !ip.is_unspecified());
+    match found {
+        Some(ip) => info!("LocalAddr" = %ip, "setting member local address"),
+        None => warn!(
+            "advertise-peer-urls" = urls,
+            "unable to set a member local address due to lack of suitable local addresses"
+        ),
+    }
+    found
+}
+
+fn client_settings(config: &Config) -> Result<Settings, Fatal> {
+    let settings = Settings {
+        cert: config.cert_file.clone(),
+        key: config.key_file.clone(),
+        client_cert: config.client_cert_file.clone(),
+        client_key: config.client_key_file.clone(),
+        trusted_ca: config.trusted_ca_file.clone(),
+        crl: config.client_crl_file.clone(),
+        client_cert_auth: config.client_cert_auth,
+        allowed_cns: config.client_cert_allowed_cn.clone(),
+        allowed_hostnames: config.client_cert_allowed_hostname.clone(),
+        ..common(config)
+    };
+    if config.auto_tls && !settings.is_empty() {
+        warn!("ignoring client auto TLS since certs given");
+    }
+    match config.auto_tls && settings.is_empty() {
+        true => {
+            let urls = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
+            // Go etcd also ignores an explicit CA, and so serves the clients that the operator meant to keep out.
+            let settings = if settings.trusted_ca.is_empty() {
+                without_verification(config, &settings, "client")
+            } else {
+                settings
+            };
+            with_self_signed(config, settings, "client", &urls)
+        }
+        false => Ok(settings),
+    }
+}
+
+fn peer_settings(config: &Config) -> Result<Settings, Fatal> {
+    let settings = Settings {
+        cert: config.peer_cert_file.clone(),
+        key: config.peer_key_file.clone(),
+        client_cert: config.peer_client_cert_file.clone(),
+        client_key: config.peer_client_key_file.clone(),
+        trusted_ca: config.peer_trusted_ca_file.clone(),
+        crl: config.peer_crl_file.clone(),
+        client_cert_auth: config.peer_client_cert_auth,
+        allowed_cns: config.peer_cert_allowed_cn.clone(),
+        allowed_hostnames: config.peer_cert_allowed_hostname.clone(),
+        // As in Go etcd, SRV discovery without a trusted CA verifies peer certificates against the discovery domain. This applies only to the first start, because members know each other's addresses afterward.
+        server_name: Some(config.discovery_srv.clone()).filter(|domain| {
+            !domain.is_empty() && config.peer_trusted_ca_file.is_empty() && !crate::config::has_wal(config)
+        }),
+        ..common(config)
+    };
+    if config.peer_auto_tls && !settings.is_empty() {
+        warn!("ignoring peer auto TLS since certs given");
+    }
+    let is_auto = config.peer_auto_tls && settings.is_empty();
+    let settings = if is_auto { without_verification(config, &settings, "peer") } else { settings };
+    match is_auto {
+        true => with_self_signed(config, settings, "peer", &config.listen_peer_urls),
+        false => Ok(settings),
+    }
+}
+
+fn common(config: &Config) -> Settings {
+    Settings {
+        min: tls_version(&config.tls_min_version),
+        max: tls_version(&config.tls_max_version),
+        suites: config.cipher_suites.clone(),
+        ..Settings::default()
+    }
+}
+
+/// Drops the settings that would verify the other side. Go etcd ignores them with `--auto-tls` and `--peer-auto-tls`,
+/// and members could never satisfy them with self-signed certificates.
+fn without_verification(config: &Config, settings: &Settings, endpoint: &str) -> Settings {
+    if settings.requires_client_cert() || !settings.allowed_cns.is_empty() || !settings.allowed_hostnames.is_empty() {
+        warn!(
+            endpoint,
+            "ignoring client certificate authentication because auto TLS is enabled; any client can connect"
+        );
+    }
+    common(config)
+}
+
+/// Adds a self-signed certificate to `settings`. Verification is disabled, because no CA has signed such certificates.
+fn with_self_signed(config: &Config, settings: Settings, dir: &str, urls: &[Url]) -> Result<Settings, Fatal> {
+    let hosts: Vec<String> = urls.iter().map(|url| url.host.clone()).collect();
+    let dir = config.data_path().join("fixtures").join(dir);
+    let generated = self_signed_cert(&dir, &hosts, config.self_signed_cert_validity).map_err(Fatal::new)?;
+    let (cert, key) = (generated.cert.display().to_string(), generated.key.display().to_string());
+    Ok(Settings { cert, key, skip_verify: true, ..settings })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn local_addr_gate_selects_first_non_loopback_peer_ip() {
+        let mut config = Config {
+            initial_advertise_peer_urls: Url::parse_list("http://127.0.0.1:1,http://192.0.2.7:1,http://name:1")
+                .unwrap(),
+            ..Config::default()
+        };
+        assert_eq!(local_address(&config), None);
+        config.feature_gates.set("SetMemberLocalAddr=true").unwrap();
+        assert_eq!(local_address(&config), Some([192, 0, 2, 7].into()));
+        config.initial_advertise_peer_urls = Url::parse_list("http://127.0.0.1:1,http://0.0.0.0:1").unwrap();
+        assert_eq!(local_address(&config), None);
+    }
+
+    fn read(text: &str) -> Config {
+        let mut config = Config::default();
+        crate::config::read_file(text, &mut config).unwrap();
+        config
+    }
+
+    #[test]
+    fn tls_settings_follow_config() {
+        let security = "{cert-file: a, key-file: b, client-cert-file: c, client-key-file: d, trusted-ca-file: e, \
+                        client-cert-auth: true, allowed-cn: [f], allowed-hostname: [g]}";
+        let config = read(&format!(
+            "client-transport-security: {security}\npeer-transport-security: {security}\ncipher-suites: [h]\n\
+             tls-min-version: TLS1.2\ntls-max-version: TLS1.3\n"
+        ));
+        let config = Config { client_crl_file: "i".into(), peer_crl_file: "i".into(), ..config };
+        let expected = Settings {
+            cert: "a".into(),
+            key: "b".into(),
+            client_cert: "c".into(),
+            client_key: "d".into(),
+            trusted_ca: "e".into(),
+            client_cert_auth: true,
+            allowed_cns: vec!["f".into()],
+            allowed_hostnames: vec!["g".into()],
+            suites: vec!["h".into()],
+            min: Some(tls::Version::Tls12),
+            max: Some(tls::Version::Tls13),
+            crl: "i".into(),
+            ..Settings::default()
+        };
+        assert_eq!(client_settings(&config).unwrap(), expected);
+        assert_eq!(peer_settings(&config).unwrap(), expected);
+    }
+
+    #[test]
+    fn san_verification_is_enabled_unless_skipped() {
+        let default = Config::default();
+        assert!(peer_san_resolver(&default).is_some() && metrics_san_resolver(&default).is_some());
+        let peers = read("peer-transport-security: {skip-client-san-verification: true}");
+        assert!(peer_san_resolver(&peers).is_none() && metrics_san_resolver(&peers).is_some());
+        let scrapers = read("client-transport-security: {skip-client-san-verification: true}");
+        assert!(peer_san_resolver(&scrapers).is_some() && metrics_san_resolver(&scrapers).is_none());
+    }
+}

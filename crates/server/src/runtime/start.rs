@@ -1,0 +1,377 @@
+//! Starts a member's threads and sockets from a validated configuration, and shuts them down.
+
+use super::auth::Auth;
+use super::backpressure::Backpressure;
+use super::corruption::{self, Checker};
+use super::throttle::{Activity, ActivityObserver};
+use super::disk::measured;
+use super::first_election::FirstElection;
+use super::heartbeats::HeartbeatMonitor;
+use super::stats::MetricsRecorder;
+use super::queue::queue;
+use super::{Clock, Shared, background, core, handler::Handler, hub, db_snapshot, join, net, peers, reply_batcher, readers::Readers, spawn};
+use super::{events, forward::Forwarder, wal_thread::WalHandle, security::Credentials, spans::Collector};
+use crate::config::{Config, Url, gates::Gate};
+use crossbeam_channel::bounded;
+use parking_lot::Mutex;
+use grpc::peer::Identity;
+use member::member::{InitialCluster, BootConfig, Tuning, Verify};
+use member::{Fatal, Member};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+use store::Published;
+use store::watch::Hub;
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+/// Maximum number of requests queued for the core thread. Further requests fail with `too many requests`.
+pub(super) const INBOX_MAX: usize = 65_536;
+/// Bytes of unflushed changes that trigger a backend flush. Deletions may use four times as much memory.
+const FLUSH_BYTES: usize = 2 << 20;
+/// Default maximum time before a change is flushed to the backend. The WAL keeps it durable until then.
+const FLUSH_INTERVAL_MS: u64 = 5_000;
+/// Default for [`Tuning::idle_flushes`]: enough for the entries written at startup followed by a short script.
+const IDLE_FLUSHES: u64 = 16;
+/// Memory limit, in bytes, for changes that wait for a slow disk or a defragmentation. Beyond it, writes fail with `too many requests`.
+pub(super) const MAX_UNWRITTEN_BYTES: usize = 512 << 20;
+/// Size of the backend page cache in bytes. Only key reads fill it. A miss usually hits the kernel's page cache and costs a few microseconds.
+const PAGE_CACHE_BYTES: usize = 96 << 20;
+/// Bounds on the size of the list and single-key reader pools, which otherwise have one thread per CPU.
+const READER_THREADS: std::ops::RangeInclusive<usize> = 2..=8;
+
+/// The reason for a clean shutdown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExitReason {
+    /// The process received SIGINT or SIGTERM. Holds the signal number.
+    Signal(i32),
+    /// The member was removed from the cluster.
+    Removed,
+}
+
+/// Runs the member until SIGINT or SIGTERM, or until it is removed from its cluster.
+///
+/// # Errors
+/// The member failed to start or to stop cleanly, or a check enabled in `verify` failed.
+pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
+    let clock = Clock::start();
+    if config.memory_mlock {
+        super::memory::lock()?;
+    }
+    log_socket_options(config);
+    let connections = net::connections_allowed()?;
+    let credentials = Credentials::open(config)?;
+    let connector = &credentials.connector;
+    let had_wal = crate::config::has_wal(config);
+    events::starting(config, had_wal);
+    let listeners = net::bind_all(config, &credentials)?;
+    let peer_listeners = net::listen_to_peers(config)?;
+    let (initial, remotes) = match net::close_connections_during(&peer_listeners, || join::resolve(config, connector))?
+    {
+        Ok(start) => (Ok(start.initial), start.remotes),
+        Err(reason) => (Err(reason), Vec::new()),
+    };
+    let collector = Collector::from_config(config)?;
+    super::summary::log(config, had_wal);
+    let boot = boot_config(config, initial, clock)?;
+    let booting = Instant::now();
+    // Replaying the WAL can need more stack than the main thread has.
+    let booted = spawn("boot", move || Member::boot(boot))?.join();
+    let (mut member, wal, warnings) = booted.map_err(|_| Fatal::new("the boot thread panicked"))??;
+    for warning in warnings {
+        warn!("{warning}");
+    }
+    if verify.any() {
+        member.verify(verify)?;
+        info!("verification of state and data files successful at startup");
+    }
+    let identity = member.identity();
+    events::booted(config, &member, booting.elapsed());
+    let timeout = Duration::from_secs(5) + 2 * Duration::from_millis(config.election_timeout);
+    let checker = Checker::new(identity, connector.clone(), timeout)?;
+    if config.enabled(Gate::InitialCorruptCheck) && had_wal {
+        checker.check_before_start(member.applied())?;
+    }
+    let mut boot_outputs = Vec::new();
+    member.take_outputs(&mut boot_outputs);
+
+    let max_request_bytes = usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX);
+    let snap_dir = config.data_path().join("member/snap");
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let shared = Arc::new(Shared {
+        applied: Published::new(member.applied().clone()),
+        leader: watch::Sender::new(member.leader() != 0),
+        leader_id: AtomicU64::new(member.leader()),
+        learner: AtomicBool::new(member.is_learner()),
+        healthy: watch::Sender::new(true),
+        caught_up: AtomicBool::new(false),
+        started: Instant::now(),
+        timeout,
+        removed: AtomicBool::new(false),
+        can_read_locally: AtomicBool::new(false),
+        flush_lagging: AtomicBool::new(false),
+        activity: Activity::new(cpus),
+        auth: Auth::new(config, clock, timeout)?,
+        auth_changed: watch::Sender::new(()),
+        db_snapshots: db_snapshot::DbSnapshots::new(snap_dir.clone()),
+        credentials: credentials.clone(),
+        status: Mutex::default(),
+        features: config.feature_gates.all().collect(),
+        quota: config.quota_bytes(),
+        slow_apply: config.warning_apply_duration,
+        max_request_bytes,
+        max_txn_ops: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
+        progress_interval_ms: millis(config.progress_interval()),
+    });
+    let (inbox, messages) = queue(INBOX_MAX);
+    let (jobs, job_queue) = bounded(2);
+    let (feed, streams, hub_queue) = hub::channel();
+    let threads = cpus.clamp(*READER_THREADS.start(), *READER_THREADS.end());
+    let readers = Readers::start(threads, &shared).map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
+    let hub_config = store::watch::Config {
+        member_id: identity.0,
+        cluster_id: identity.1,
+        revision: member.applied().revision(),
+        term: member.applied().term(),
+        max_request_bytes,
+        progress_interval_ms: shared.progress_interval_ms,
+        outbox_max: hub::OUTBOX_MAX,
+    };
+    let runner = hub::Runner::new(
+        Hub::new(hub_config),
+        hub_queue,
+        readers.clone(),
+        feed.clone(),
+        inbox.clone(),
+        shared.clone(),
+        clock,
+    );
+    let spooler = shared.clone();
+    background("spooler".into(), move || db_snapshot::run_spooler(&spooler))
+        .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
+    spawn("watch-hub", move || runner.run())?;
+    let (flusher_inbox, flusher_shared) = (inbox.clone(), shared.clone());
+    background("checkpointer".into(), move || core::run_flusher(&job_queue, &flusher_inbox, flusher_shared))
+        .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
+    let (replies, deliveries) = reply_batcher::channels(net::threads());
+    let peer_identity =
+        Identity { member: identity.0, cluster: identity.1, urls: peers::url_strings(&config.initial_advertise_peer_urls) };
+    let heartbeats = HeartbeatMonitor::new(Duration::from_millis(config.heartbeat_interval));
+    let (peer_handler, mut peers) =
+        peers::channel(inbox.clone(), shared.clone(), readers.clone(), peer_identity, snap_dir, heartbeats, &remotes);
+    let transport = net::serve_peers(config, &credentials, peer_listeners, Arc::new(peer_handler))?;
+    for remote in remotes.iter().filter(|m| m.id != identity.0) {
+        transport.add_remote(remote.id, &remote.peer_urls).map_err(Fatal::new)?;
+    }
+    peers.attach(transport.clone(), member.applied());
+    let mut wal = WalHandle::new(wal);
+    if member.has_peers() {
+        wal.spawn_thread(&inbox)?;
+    }
+    corruption::start(config, checker, &shared, &inbox)?;
+    let core = core::Core {
+        member,
+        wal,
+        peers,
+        forwarder: Forwarder::start(shared.clone(), connector.clone(), timeout)?,
+        inbox_sender: inbox.clone(),
+        inbox: messages,
+        shared: shared.clone(),
+        readers: readers.clone(),
+        replies,
+        hub: feed,
+        flush_jobs: jobs,
+        clock,
+        recorder: MetricsRecorder::default(),
+        activity: ActivityObserver::default(),
+        compaction_sleep: Duration::ZERO,
+        backpressure: Backpressure::new(),
+        stop_grpc_on_defrag: config.enabled(Gate::StopGRPCServiceOnDefrag),
+        first_election: FirstElection::new(config.initial_election_tick_advance, clock.now_ms()),
+        transfer_timeout_ms: config.election_timeout,
+        verify,
+    };
+    events::serving(config, identity.0);
+    let core = spawn("core", move || core.run(boot_outputs))?;
+
+    let handler = |worker| Handler {
+        inbox: inbox.clone(),
+        waker: Arc::default(),
+        streams: streams.clone(),
+        readers: readers.clone(),
+        shared: shared.clone(),
+        transport: transport.clone(),
+        identity,
+        worker,
+    };
+    let spans = collector.as_ref().map(Collector::spans);
+    let signal = net::serve(config, listeners, connections, handler, (deliveries, spans))?;
+    drop(collector);
+    // The core may be gone already; then there is nothing left to stop.
+    drop(inbox.send(core::Message::Stop));
+    core.join().map_err(|_| Fatal::new("the core thread panicked"))?;
+    let sockets = config.listen_peer_urls.iter().filter_map(Url::socket_path);
+    sockets.for_each(|path| net::remove_socket(path.as_ref()));
+    events::closed(config);
+    Ok(if shared.removed.load(Ordering::Acquire) { ExitReason::Removed } else { ExitReason::Signal(signal) })
+}
+
+fn log_socket_options(config: &Config) {
+    if config.socket_reuse_address || config.socket_reuse_port {
+        info!(
+            "reuse-address" = config.socket_reuse_address,
+            "reuse-port" = config.socket_reuse_port,
+            "configuring socket options"
+        );
+    }
+}
+
+fn boot_config(config: &Config, initial: Result<InitialCluster, String>, clock: Clock) -> Result<BootConfig, Fatal> {
+    let data_dir = config.data_path();
+    let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    let wall_ms = millis(wall.map_err(|e| Fatal::new(format!("the system clock is set before 1970: {e}")))?);
+    let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
+    // As in etcd, 0 selects the default for both snapshot settings.
+    let defaults = Config::default();
+    let or_default = |given: u64, default: u64| if given == 0 { default } else { given };
+    let snapshot_count = or_default(config.snapshot_count, defaults.snapshot_count);
+    let mut seed = [0; 8];
+    getrandom::fill(&mut seed).map_err(|e| Fatal::new(format!("failed to get a random seed from the OS: {e}")))?;
+    Ok(BootConfig {
+        disk: measured(!config.unsafe_no_fsync)?,
+        data_dir,
+        wal_dir: config.wal_path(),
+        wal: wal::WalOptions::default(),
+        store: store::Options {
+            cache_bytes: PAGE_CACHE_BYTES,
+            // Use the OS page size, as bbolt does, so that pages align with file system blocks.
+            page_size: u32::try_from(rustix::param::page_size()).ok(),
+            quota_bytes: config.quota_bytes(),
+            min_lease_ttl: config.min_lease_ttl(),
+            max_learners: usize::try_from(config.max_learners).unwrap_or(0),
+            lease_checkpoint_persist: config.enabled(Gate::LeaseCheckpointPersist),
+        },
+        member: member::member::Config {
+            name: config.name.clone(),
+            client_urls: config.advertise_client_urls.iter().map(ToString::to_string).collect(),
+            tick_ms: config.heartbeat_interval,
+            election_ticks: config.election_timeout / config.heartbeat_interval,
+            pre_vote: config.pre_vote,
+            seed: u64::from_le_bytes(seed),
+            snapshot_count,
+            catchup_entries: or_default(config.snapshot_catchup_entries, defaults.snapshot_catchup_entries),
+            // etcd also compacts the in-memory log with every snapshot that it writes to disk.
+            release_entries: member::member::RELEASE_ENTRIES.min(snapshot_count),
+            release_delay_ms: member::member::RELEASE_DELAY_MS,
+            max_snapshots: size(config.max_snapshots),
+            max_wals: size(config.max_wals),
+            max_request_bytes: size(config.max_request_bytes),
+            max_txn_ops: size(config.max_txn_ops),
+            quota_bytes: config.quota_bytes(),
+            auto_compaction: config.auto_compaction().map_err(Fatal::new)?,
+            compaction_batch: config.compaction_batch(),
+            compaction_sleep_ms: millis(config.compaction_sleep()),
+            strict_reconfig_check: config.strict_reconfig_check,
+            lease_checkpoint_ms: config.enabled(Gate::LeaseCheckpoint).then_some(store::lessor::CHECKPOINT_MS),
+            tuning: tuning(config),
+            flush_bytes: FLUSH_BYTES,
+            flush_interval_ms: flush_interval_ms(config),
+            max_unwritten_bytes: MAX_UNWRITTEN_BYTES,
+        },
+        initial,
+        force_new_cluster: config.force_new_cluster.then(|| peers::url_strings(&config.initial_advertise_peer_urls)),
+        now_ms: clock.now_ms(),
+        wall_ms,
+    })
+}
+
+fn tuning(config: &Config) -> Tuning {
+    let megabytes = config.bootstrap_defrag_threshold_megabytes;
+    let default_batching = config.backend_batch_interval.is_zero() && config.backend_batch_limit <= 0;
+    Tuning {
+        idle_flushes: if default_batching { IDLE_FLUSHES } else { 0 },
+        priority_request: config.enabled(Gate::PriorityRequest),
+        fast_lease_keep_alive: config.explicitly_enabled(Gate::FastLeaseKeepAlive),
+        downgrade_check_ms: millis(config.downgrade_check_time),
+        flush_entries: u64::try_from(config.backend_batch_limit).ok().filter(|entries| *entries > 0),
+        drop_v2_data: config.drops_v2_data(),
+        defrag_threshold_bytes: (megabytes > 0).then(|| megabytes.saturating_mul(1 << 20)),
+        ..Tuning::default()
+    }
+}
+
+/// Returns the backend flush interval: `--backend-batch-interval` with a minimum of 1 ms, or the default if it is unset.
+fn flush_interval_ms(config: &Config) -> u64 {
+    match config.backend_batch_interval {
+        Duration::ZERO => FLUSH_INTERVAL_MS,
+        interval => millis(interval).max(1),
+    }
+}
+
+fn millis(d: std::time::Duration) -> u64 {
+    u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn booted(text: &str) -> BootConfig {
+        let mut config = Config::default();
+        crate::config::read_file(text, &mut config).unwrap();
+        boot_config(&config, Err("unused".into()), Clock::start()).unwrap()
+    }
+
+    #[test]
+    fn raft_log_is_compacted_at_least_once_per_snapshot() {
+        assert_eq!(booted("").member.release_entries, 100);
+        assert_eq!(booted("snapshot-count: 10\n").member.release_entries, 10);
+    }
+
+    #[test]
+    fn zero_selects_the_default_snapshot_settings() {
+        let member = booted("snapshot-count: 0\nsnapshot-catchup-entries: 0\n").member;
+        assert_eq!((member.snapshot_count, member.catchup_entries), (10_000, 5000));
+    }
+
+    #[test]
+    fn boot_config_follows_settings() {
+        let default = booted("");
+        assert_eq!(default.member.tuning, Tuning { idle_flushes: IDLE_FLUSHES, ..Tuning::default() });
+        assert_eq!((default.member.flush_interval_ms, default.wal_dir), (FLUSH_INTERVAL_MS, None));
+        let boot = booted(
+            "name: m1\ndata-dir: data\nwal-dir: log\nsnapshot-count: 11\nsnapshot-catchup-entries: 12\nmax-snapshots: 13\n\
+             max-wals: 14\nmax-request-bytes: 15\nmax-txn-ops: 16\nquota-backend-bytes: 17\nheartbeat-interval: 18\n\
+             election-timeout: 190\npre-vote: false\ncompaction-batch-limit: 20\ncompaction-sleep-interval: 21000000\n\
+             strict-reconfig-check: false\nmax-learners: 22\nbackend-batch-limit: 23\nbackend-batch-interval: 24000000\n\
+             downgrade-check-time: 25000000\nbootstrap-defrag-threshold-megabytes: 26\nforce-new-cluster: true\n\
+             auto-compaction-mode: revision\nauto-compaction-retention: '27'\nadvertise-client-urls: http://a:1\n\
+             feature-gates: FastLeaseKeepAlive=true,PriorityRequest=true,LeaseCheckpoint=true,LeaseCheckpointPersist=true\n",
+        );
+        let member = boot.member;
+        assert_eq!(
+            (member.name.as_str(), boot.data_dir.to_str(), boot.wal_dir),
+            ("m1", Some("data"), Some("log".into()))
+        );
+        assert_eq!((member.snapshot_count, member.catchup_entries), (11, 12));
+        assert_eq!((member.max_snapshots, member.max_wals), (13, 14));
+        assert_eq!((member.max_request_bytes, member.max_txn_ops, member.quota_bytes), (15, 16, 17));
+        assert_eq!((member.tick_ms, member.election_ticks, member.pre_vote), (18, 10, false));
+        assert_eq!((member.compaction_batch, member.compaction_sleep_ms), (20, 21));
+        assert_eq!((member.strict_reconfig_check, boot.store.max_learners), (false, 22));
+        assert_eq!((boot.store.quota_bytes, boot.store.lease_checkpoint_persist), (17, true));
+        assert_eq!((member.lease_checkpoint_ms, member.flush_interval_ms), (Some(300_000), 24));
+        assert_eq!(member.auto_compaction, Some(member::Policy::Revision { retention: 27 }));
+        assert_eq!(member.client_urls, ["http://a:1"]);
+        assert!(boot.force_new_cluster.is_some() && default.force_new_cluster.is_none());
+        let tuning = Tuning {
+            priority_request: true,
+            fast_lease_keep_alive: true,
+            downgrade_check_ms: 25,
+            flush_entries: Some(23),
+            defrag_threshold_bytes: Some(26 << 20),
+            ..Tuning::default()
+        };
+        assert_eq!(member.tuning, tuning);
+    }
+}

@@ -1,0 +1,187 @@
+//! Updates metrics from the member's state after each step. Only the core thread writes them, so counters need no atomic read-modify-write. The status that other threads read is behind one briefly held lock.
+
+use super::events::size_text;
+use super::{Shared, slow};
+use raft::progress::ProgressState;
+use grpc::metrics::{self, Progress, RaftStats};
+use member::Member;
+use member::member::MemberStats;
+use std::time::{Duration, Instant, SystemTime};
+use store::{Counts, Kind, TTL_BOUNDS};
+use tracing::info;
+
+/// The member's raft and backend status after the core thread's last step.
+#[derive(Clone, Debug, Default)]
+pub struct MemberStatus {
+    pub raft: RaftStats,
+    pub db_size: i64,
+    pub db_in_use: i64,
+    pub pending: usize,
+}
+
+/// Records the core thread's metrics.
+#[derive(Debug, Default)]
+pub struct MetricsRecorder {
+    /// The store's counters at the last metrics update.
+    before: Counts,
+    leader: u64,
+    /// Total seconds spent in WAL writes and syncs when the current step began.
+    wal_seconds: f64,
+    /// Number of finished compactions at the last metrics update.
+    compactions: u64,
+    /// When the running compaction was requested.
+    compaction_started: Option<Instant>,
+    /// Total of revisions that compactions had removed when the last one finished.
+    compacted: u64,
+    /// Seconds spent so far on an entry that is only partially applied.
+    partial_apply_seconds: f64,
+}
+
+/// Returns the total seconds spent in WAL writes and syncs.
+fn total_wal_seconds() -> f64 {
+    metrics::WAL_FSYNC.sum() + metrics::WAL_WRITE.sum()
+}
+
+impl MetricsRecorder {
+    /// Marks the start of a member step.
+    pub fn begin_step(&mut self) {
+        self.wal_seconds = total_wal_seconds();
+    }
+
+    /// Records apply metrics for a member step that lasted `took`. WAL time is subtracted if the writer ran `inline`, and the rest is divided equally among the applied entries. More than `limit` per entry is logged as slow.
+    pub fn end_step<T>(&mut self, member: &Member<T>, took: Duration, inline: bool, limit: Duration) {
+        let counts = member.stats().counts;
+        let wal_seconds = if inline { total_wal_seconds() - self.wal_seconds } else { 0.0 };
+        let both = counts.applied.iter().flatten().zip(self.before.applied.iter().flatten());
+        let entries: u64 = both.map(|(now, before)| now - before).sum();
+        let took = (took.as_secs_f64() - wal_seconds).max(0.0);
+        if entries == 0 {
+            self.partial_apply_seconds += if member.is_mid_apply() { took } else { 0.0 };
+            return;
+        }
+        let per_entry = (took + std::mem::take(&mut self.partial_apply_seconds)) / entries as f64;
+        for (kind, (now, before)) in counts.applied.iter().zip(&self.before.applied).enumerate() {
+            for (outcome, (now, before)) in now.iter().zip(before).enumerate() {
+                if let (true, Some(histogram)) = (now > before, metrics::APPLY.get_by_index(kind, outcome)) {
+                    histogram.observe_many(per_entry, now - before);
+                }
+            }
+        }
+        let compact_requests = |counts: &Counts| counts.applied[Kind::Compaction as usize][0];
+        if compact_requests(counts) > compact_requests(&self.before) {
+            self.compaction_started.get_or_insert_with(Instant::now);
+        }
+        if per_entry > limit.as_secs_f64() {
+            slow::log_entries(entries, member.applied().index(), Duration::from_secs_f64(per_entry), limit);
+        }
+        self.count(counts);
+    }
+
+    /// Updates the compaction metrics, and logs a compaction that has just finished.
+    fn count_compactions(&mut self, stats: &MemberStats<'_>, hashes: &[store::KvHash]) {
+        let counts = stats.counts;
+        metrics::COMPACTION_KEYS.set(counts.compacted);
+        if std::mem::replace(&mut self.compactions, counts.compactions) == counts.compactions {
+            return;
+        }
+        // The start time is unknown for a compaction that was resumed after a restart.
+        let took = self.compaction_started.take().map(|started| started.elapsed());
+        if let Some(took) = took {
+            metrics::COMPACTION_TOTAL.observe(took.as_secs_f64() * 1000.0);
+        }
+        // The store's compact revision may already be that of a later compaction, which is still queued.
+        let compact_revision = counts.last_compaction;
+        info!(
+            compact_revision,
+            took = took.map(gocompat::format_duration),
+            number_of_keys_compacted = counts.compacted - std::mem::replace(&mut self.compacted, counts.compacted),
+            hash = hashes.iter().find(|hash| hash.revision == compact_revision).map(|hash| hash.hash),
+            current_db_size_bytes = stats.db_size,
+            current_db_size = size_text(stats.db_size),
+            current_db_size_in_use_bytes = stats.db_in_use,
+            current_db_size_in_use = size_text(stats.db_in_use),
+            "finished scheduled compaction"
+        );
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        metrics::COMPACTION_LAST.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
+    }
+
+    fn count(&mut self, counts: &Counts) {
+        metrics::PUTS.set(counts.puts);
+        metrics::DELETES.set(counts.deletes);
+        metrics::TXNS.set(counts.txns);
+        metrics::RANGES.add(counts.ranges - self.before.ranges);
+        metrics::PUT_BYTES.set(counts.put_bytes.cast_signed());
+        metrics::LEASE_GRANTED.set(counts.leases_granted);
+        metrics::LEASE_REVOKED.set(counts.leases_revoked);
+        if counts.leases_granted > self.before.leases_granted {
+            self.count_ttls(counts);
+        }
+        self.before = counts.clone();
+    }
+
+    fn count_ttls(&self, counts: &Counts) {
+        for (n, (now, before)) in counts.ttls.iter().zip(&self.before.ttls).enumerate() {
+            // Any value in the bucket will do, because the histogram's sum is set separately below.
+            let value = if n < TTL_BOUNDS { 2_f64.powi(i32::try_from(n).unwrap_or(i32::MAX)) } else { f64::MAX };
+            metrics::LEASE_TTL.count_many(value, now - before);
+        }
+        metrics::LEASE_TTL.set_sum(counts.ttl_sum as f64);
+    }
+
+    /// Publishes the member's counters and status at the end of an event loop iteration.
+    pub fn publish_status<T>(&mut self, member: &Member<T>, shared: &Shared) {
+        let stats = member.stats();
+        let counters = stats.counters;
+        metrics::LEASE_EXPIRED.set(counters.leases_expired);
+        metrics::LEASE_RENEWED.set(counters.leases_renewed);
+        metrics::SLOW_READ_INDEX.set(counters.slow_reads);
+        metrics::FAILED_READ_INDEX.set(counters.reads_failed);
+        metrics::PROPOSALS_FAILED.set(counters.proposals_failed);
+        metrics::PROMOTE_SUCCESSES.set(counters.promoted);
+        for (reason, count) in stats.promote_failures {
+            metrics::PROMOTE_FAILURES.with(&[reason], |counter| counter.set(*count));
+        }
+        self.count_compactions(&stats, member.applied().compaction_hashes());
+        let status = member.raft().basic_status();
+        if status.leader != 0 && status.leader != self.leader {
+            metrics::LEADER_CHANGES.inc();
+        }
+        self.leader = status.leader;
+        let mut shared_status = shared.status.lock();
+        (shared_status.db_size, shared_status.db_in_use) = (stats.db_size, stats.db_in_use);
+        shared_status.pending = stats.pending;
+        let raft = &mut shared_status.raft;
+        raft.id = member.raft().id();
+        (raft.term, raft.vote, raft.commit) =
+            (status.hard_state.term, status.hard_state.vote, status.hard_state.commit);
+        (raft.applied, raft.lead, raft.transferee) = (status.applied, status.leader, status.transferee);
+        raft.state = role(status.role);
+        raft.progress.clear();
+        if status.role == raft::Role::Leader {
+            raft.progress.extend(member.raft().progress().map(|(id, progress)| Progress {
+                id,
+                match_index: progress.match_index,
+                next: progress.next,
+                state: state(progress.state),
+            }));
+        }
+    }
+}
+
+fn role(role: raft::Role) -> &'static str {
+    match role {
+        raft::Role::Follower => "StateFollower",
+        raft::Role::PreCandidate => "StatePreCandidate",
+        raft::Role::Candidate => "StateCandidate",
+        raft::Role::Leader => "StateLeader",
+    }
+}
+
+fn state(state: ProgressState) -> &'static str {
+    match state {
+        ProgressState::Probe => "StateProbe",
+        ProgressState::Replicate => "StateReplicate",
+        ProgressState::Snapshot => "StateSnapshot",
+    }
+}

@@ -1,0 +1,178 @@
+//! The server side of `KV.RangeStream` and `Maintenance.Snapshot`.
+//!
+//! Both are pulled by the transport: a bounded step runs on a reader thread only when the client can accept its result. While the client is not reading, a stream uses no thread and holds no [`Applied`]. A RangeStream then pins nothing, and [`super::db_snapshot`] bounds the pages that a Snapshot stream pins.
+//!
+//! Every step checks the caller's current permissions, so revoking them ends the stream.
+
+use super::Shared;
+use super::core::die;
+use super::events::SnapshotSave;
+use super::db_snapshot::{OutgoingSnapshot, ReadError};
+use super::readers::Readers;
+use api::pb::etcdserverpb as pb;
+use bytes::Bytes;
+use futures_util::{TryFutureExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
+use grpc::{Owner, ChunkStream, StreamStep, Unsent, metrics};
+use member::{Fatal, Request, Principal, access};
+use sha2::{Digest as _, Sha256};
+use std::sync::Arc;
+use std::time::Instant;
+use store::{Applied, YieldHook, RangeStream};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+/// A step of a RangeStream ends once it has read this many bytes. The first chunks are small, and would otherwise each cost
+/// a round trip to a reader thread.
+const RANGE_STEP_BYTES: usize = 64 << 10;
+/// Bytes in one message of a Snapshot stream (etcd's `snapshotSendBufferSize`).
+const SNAPSHOT_MESSAGE_BYTES: usize = 32 << 10;
+/// Bytes that one step of a Snapshot stream reads.
+const SNAPSHOT_STEP_BYTES: usize = 8 * SNAPSHOT_MESSAGE_BYTES;
+
+/// Returns the chunks of `request`. `admitted` completes when the published state is new enough for it.
+pub fn range(
+    shared: Arc<Shared>,
+    readers: Readers,
+    admitted: oneshot::Receiver<Result<Principal, api::Error>>,
+    request: pb::RangeRequest,
+    owner: Owner,
+) -> ChunkStream<pb::RangeStreamResponse> {
+    let start = async move {
+        let principal = admitted.await.unwrap_or(Err(api::Error::Stopped))?;
+        let applied = shared.applied.load();
+        let mut cursor = applied.range_stream(&request, shared.max_request_bytes).map_err(client_error)?;
+        let request = Request::Range(request);
+        access::check_read(&principal, &request, &applied)?;
+        failpoint::point!("beforeRangeStreamChunk");
+        let first = cursor.try_next_chunk_inline(&applied).transpose().map_err(client_error)?;
+        let rest = (!cursor.is_done()).then(|| RangeReader { shared, principal: principal.long_lived(), request, cursor, owner });
+        let rest = stream::try_unfold((readers, rest, None), |(readers, reader, unsent)| async move {
+            // The transport has taken the chunks of the previous step.
+            drop::<Option<Unsent>>(unsent);
+            let Some(reader) = reader else { return Ok(None) };
+            // Dropping the set cancels the task.
+            let mut task = JoinSet::new();
+            task.spawn(reader.step_when_memory_allows(readers.clone()));
+            let Some(Ok(step)) = task.join_next().await else { return Err(api::Error::Stopped) };
+            let (chunks, reader, unsent) = step?;
+            Ok(Some((stream::iter(chunks.into_iter().map(Ok)), (readers, reader, Some(unsent)))))
+        });
+        Ok(futures_util::StreamExt::chain(stream::iter(first.map(Ok)), rest.try_flatten()))
+    };
+    Box::pin(start.try_flatten_stream().map_ok(|chunk| pb::RangeStreamResponse { range_response: Some(chunk) }))
+}
+
+/// The part of a RangeStream that is still to be read.
+struct RangeReader {
+    shared: Arc<Shared>,
+    principal: Principal,
+    /// The original request, for permission checks.
+    request: Request,
+    cursor: RangeStream,
+    owner: Owner,
+}
+
+impl RangeReader {
+    async fn step_when_memory_allows(
+        self,
+        readers: Readers,
+    ) -> Result<(Vec<pb::RangeResponse>, Option<RangeReader>, Unsent), api::Error> {
+        let permit = StreamStep::acquire(&self.owner).await;
+        let (chunks, reader) = readers.range_step(move |yield_hook| self.step(yield_hook)).await?;
+        let unsent = permit.finish(chunks.iter().map(pb::RangeResponse::encoded_len).sum());
+        Ok((chunks, reader, unsent))
+    }
+
+    /// Reads the next chunks, and returns the reader too unless they were the last.
+    fn step(mut self, yield_hook: YieldHook<'_>) -> Result<(Vec<pb::RangeResponse>, Option<RangeReader>), api::Error> {
+        let (mut chunks, mut bytes) = (Vec::new(), 0);
+        while bytes < RANGE_STEP_BYTES && !self.cursor.is_done() {
+            failpoint::point!("beforeRangeStreamChunk");
+            let applied = self.shared.applied.load_full();
+            access::check_read(&self.principal, &self.request, &applied)?;
+            let chunk = self.cursor.next_chunk(&applied, yield_hook).map_err(client_error)?;
+            applied.drop_throttled(yield_hook);
+            bytes += chunk.as_ref().map_or(0, pb::RangeResponse::encoded_len);
+            chunks.extend(chunk);
+        }
+        Ok((chunks, (!self.cursor.is_done()).then_some(self)))
+    }
+}
+
+/// Returns the error for the client, or exits if the backend has failed.
+fn client_error(error: store::Error) -> api::Error {
+    match error {
+        store::Error::Refused(error) => error,
+        store::Error::Fatal(text) => die(&Fatal::new(text)),
+    }
+}
+
+/// Returns the messages of a database snapshot, followed by one with its SHA-256 digest. `opened` yields the caller, the
+/// snapshot and its storage version.
+pub fn snapshot(
+    shared: Arc<Shared>,
+    readers: Readers,
+    opened: impl Future<Output = Result<(Principal, OutgoingSnapshot, String), api::Error>> + Send + 'static,
+) -> ChunkStream<pb::SnapshotResponse> {
+    let steps = opened.map_ok(|(principal, db_snapshot, version)| {
+        let (principal, digest, started) = (principal.long_lived(), Sha256::new(), Instant::now());
+        let log = SnapshotSave::start(db_snapshot.size(), &version);
+        let reader = SnapshotReader { shared, principal, db_snapshot, version, digest, sent: 0, started, log };
+        stream::try_unfold((readers, Some(reader)), |(readers, reader)| async move {
+            let Some(reader) = reader else { return Ok(None) };
+            let (messages, reader) = readers.snapshot_step(move |yield_hook| reader.step(yield_hook)).await?;
+            Ok(Some((stream::iter(messages.into_iter().map(Ok)), (readers, reader))))
+        })
+    });
+    Box::pin(steps.try_flatten_stream().try_flatten())
+}
+
+/// The part of a Snapshot stream that is still to be read.
+struct SnapshotReader {
+    shared: Arc<Shared>,
+    principal: Principal,
+    db_snapshot: OutgoingSnapshot,
+    version: String,
+    digest: Sha256,
+    /// Bytes read so far.
+    sent: u64,
+    started: Instant,
+    log: SnapshotSave,
+}
+
+impl SnapshotReader {
+    /// Reads the next messages, and returns the reader too unless they were the last.
+    fn step(mut self, yield_hook: YieldHook<'_>) -> Result<(Vec<pb::SnapshotResponse>, Option<SnapshotReader>), api::Error> {
+        self.check_access(&self.shared.applied.load())?;
+        let total = self.db_snapshot.size();
+        let mut buffer = vec![0; (total - self.sent).min(SNAPSHOT_STEP_BYTES as u64) as usize];
+        self.db_snapshot.read(self.sent, &mut buffer).map_err(|error| match error {
+            ReadError::Aborted => api::Error::Coded(api::Code::Unavailable, error.to_string().into()),
+            ReadError::Disk(e) => client_error(e),
+        })?;
+        let (mut buffer, mut messages) = (Bytes::from(buffer), Vec::new());
+        let message = |blob, remaining_bytes| {
+            let version = self.version.clone();
+            pb::SnapshotResponse { header: None, remaining_bytes, blob, version }
+        };
+        while !buffer.is_empty() {
+            let blob = buffer.split_to(buffer.len().min(SNAPSHOT_MESSAGE_BYTES));
+            self.digest.update(&blob);
+            yield_hook(blob.len());
+            self.sent += blob.len() as u64;
+            messages.push(message(blob, total - self.sent));
+        }
+        if self.sent < total {
+            return Ok((messages, Some(self)));
+        }
+        messages.push(message(Bytes::copy_from_slice(&self.digest.finalize()), 0));
+        self.log.finish();
+        metrics::BACKEND_SNAPSHOT.observe_seconds(self.started.elapsed());
+        Ok((messages, None))
+    }
+
+    fn check_access(&self, applied: &Applied) -> Result<(), api::Error> {
+        applied.auth().check_admin(&self.principal.claim(applied.auth())?)
+    }
+}

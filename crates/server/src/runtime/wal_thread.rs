@@ -1,0 +1,96 @@
+//! Runs the WAL writer on the core thread in a single-member cluster, and on its own thread once there are peers. With peers, heartbeats, votes and reads must not wait for a sync. Without them, a thread hop would only add latency.
+
+use super::core::{Message, die};
+use super::queue::{Receiver, Sender, queue};
+use super::{Inbox, spawn};
+use member::{Fatal, WalTask, WalWriter, WalSynced};
+use std::thread::JoinHandle;
+
+/// A handle to the WAL writer, which runs either inline or on its own thread.
+pub struct WalHandle {
+    inline: Option<Box<WalWriter>>,
+    thread: Option<WalThread>,
+}
+
+/// A WAL writer that runs on its own thread.
+pub struct WalThread {
+    /// The WAL task queue. It needs no limit, because raft bounds unstable entries and the member rejects proposals beyond that.
+    tasks: Sender<Vec<WalTask>>,
+    thread: JoinHandle<WalWriter>,
+}
+
+impl WalHandle {
+    /// Creates a handle that runs the WAL writer on the calling thread.
+    pub fn new(writer: WalWriter) -> WalHandle {
+        WalHandle { inline: Some(Box::new(writer)), thread: None }
+    }
+
+    /// Returns the WAL writer, unless it has moved to its own thread.
+    pub fn inline(&mut self) -> Option<&mut WalWriter> {
+        self.inline.as_deref_mut()
+    }
+
+    /// Moves the WAL writer to its own thread, if it does not have one yet.
+    ///
+    /// # Errors
+    /// The thread could not be spawned.
+    pub fn spawn_thread(&mut self, inbox: &Inbox) -> Result<(), Fatal> {
+        let Some(writer) = self.inline.take() else { return Ok(()) };
+        let (tasks, queue) = queue(usize::MAX);
+        let inbox = inbox.clone();
+        let thread = spawn("log", move || run(*writer, &queue, &inbox))?;
+        self.thread = Some(WalThread { tasks, thread });
+        Ok(())
+    }
+
+    /// Submits WAL tasks in order. An inline writer returns the sync result; a writer thread sends it later as [`Message::WalSynced`].
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn submit(&mut self, tasks: Vec<WalTask>) -> Result<Option<WalSynced>, Fatal> {
+        if let Some(thread) = &self.thread {
+            thread.submit(tasks);
+            return Ok(None);
+        }
+        let writer = self.inline().ok_or_else(|| Fatal::new("the WAL writer is not running"))?;
+        tasks.into_iter().try_for_each(|task| writer.execute(task))?;
+        writer.sync().map(Some)
+    }
+
+    /// Waits for pending writes and returns the WAL writer.
+    ///
+    /// # Errors
+    /// The WAL thread panicked.
+    pub fn into_writer(self) -> Result<WalWriter, Fatal> {
+        match (self.inline, self.thread) {
+            (Some(writer), _) => Ok(*writer),
+            (None, Some(WalThread { tasks, thread })) => {
+                drop(tasks);
+                thread.join().map_err(|_| Fatal::new("the WAL thread panicked"))
+            }
+            (None, None) => Err(Fatal::new("the WAL writer is not running")),
+        }
+    }
+}
+
+impl WalThread {
+    fn submit(&self, tasks: Vec<WalTask>) {
+        if !tasks.is_empty() && self.tasks.send(tasks).is_err() {
+            die(&Fatal::new("the WAL thread exited unexpectedly"));
+        }
+    }
+}
+
+/// Runs the WAL thread. All tasks that arrive during one sync share the next one.
+fn run(mut writer: WalWriter, tasks: &Receiver<Vec<WalTask>>, inbox: &Inbox) -> WalWriter {
+    while let Ok(first) = tasks.recv() {
+        let mut batch = first.into_iter().chain(tasks.try_iter().flatten());
+        let done = batch.try_for_each(|task| writer.execute(task)).and_then(|()| writer.sync());
+        match done {
+            // If the core has stopped, discard the result but keep writing the queued tasks.
+            Ok(done) => drop(inbox.send(Message::WalSynced(Box::new(done)))),
+            Err(e) => die(&e),
+        }
+    }
+    writer
+}

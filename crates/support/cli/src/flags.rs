@@ -1,0 +1,398 @@
+//! Flag definitions and parsing, with pflag's syntax and error messages.
+
+use super::Command;
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+
+/// The type of a flag's value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Bool,
+    Text,
+    Int,
+    Uint,
+    Uint32,
+    Float,
+    Duration,
+    /// A comma separated list; a repeated flag appends.
+    List,
+}
+
+/// The definition of a command-line flag.
+#[derive(Clone, Copy, Debug)]
+pub struct Flag {
+    pub name: &'static str,
+    pub short: Option<char>,
+    pub kind: Kind,
+    pub default: &'static str,
+    pub help: &'static str,
+    /// Shell completion candidates for the value. If empty, file names are completed.
+    pub values: &'static [&'static str],
+    pub required: bool,
+    /// Whether to omit the flag from help.
+    pub hidden: bool,
+}
+
+impl Flag {
+    /// Creates a flag without a short name.
+    pub const fn new(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
+        Flag { name, short: None, kind, default, help, values: &[], required: false, hidden: false }
+    }
+
+    /// Creates a boolean flag that defaults to false.
+    pub const fn switch(name: &'static str, help: &'static str) -> Flag {
+        Flag::new(name, Kind::Bool, "false", help)
+    }
+
+    /// Sets the flag's one-letter name.
+    pub const fn short(mut self, short: char) -> Flag {
+        self.short = Some(short);
+        self
+    }
+
+    /// Sets the shell completion candidates for the flag's value.
+    pub const fn completions(mut self, values: &'static [&'static str]) -> Flag {
+        self.values = values;
+        self
+    }
+
+    /// Marks the flag as required.
+    pub const fn required(mut self) -> Flag {
+        self.required = true;
+        self
+    }
+
+    /// Hides the flag from help.
+    pub const fn hidden(mut self) -> Flag {
+        self.hidden = true;
+        self
+    }
+}
+
+/// A flag's value.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Value {
+    Bool(bool),
+    Text(String),
+    Int(i64),
+    Uint(u64),
+    Float(f64),
+    /// A signed duration in nanoseconds.
+    Duration(i64),
+    List(Vec<String>),
+}
+
+impl Value {
+    /// Parses a flag value as pflag does.
+    ///
+    /// # Errors
+    /// Returns the message that Go's parser for this type gives.
+    pub fn parse(kind: Kind, text: &str) -> Result<Value, String> {
+        Ok(match kind {
+            Kind::Bool => Value::Bool(gocompat::parse_bool(text)?),
+            Kind::Text => Value::Text(text.to_owned()),
+            Kind::Int => Value::Int(gocompat::parse_int(text, 0)?),
+            Kind::Uint => Value::Uint(gocompat::parse_uint(text, 0, 64)?),
+            Kind::Uint32 => Value::Uint(gocompat::parse_uint(text, 0, 32)?),
+            Kind::Float => Value::Float(float(text)?),
+            Kind::Duration => Value::Duration(gocompat::parse_duration(text)?),
+            Kind::List => Value::List(gocompat::split_csv(text)?),
+        })
+    }
+}
+
+fn float(text: &str) -> Result<f64, String> {
+    text.parse().map_err(|_| format!("strconv.ParseFloat: parsing {}: invalid syntax", gocompat::quote(text)))
+}
+
+/// A parsed command line: the value of every flag, which flags were set, and the positional arguments.
+#[derive(Clone, Debug, Default)]
+pub struct Parsed {
+    values: BTreeMap<&'static str, Value>,
+    changed: Vec<&'static str>,
+    /// The positional arguments.
+    pub args: Vec<Vec<u8>>,
+    /// Number of positional arguments before `--`, if it was present.
+    pub before_dash: Option<usize>,
+}
+
+impl Parsed {
+    /// Returns whether the flag was set on the command line or by [`Parsed::set`].
+    pub fn is_set(&self, name: &str) -> bool {
+        self.changed.contains(&name)
+    }
+
+    /// Returns a boolean flag's value, or `false` if there is no such flag.
+    pub fn is_true(&self, name: &str) -> bool {
+        matches!(self.values.get(name), Some(Value::Bool(true)))
+    }
+
+    /// Returns a string flag's value, or an empty string if there is no such flag.
+    pub fn text(&self, name: &str) -> &str {
+        match self.values.get(name) {
+            Some(Value::Text(text)) => text,
+            _ => "",
+        }
+    }
+
+    /// Returns a signed integer flag's value, or 0 if there is no such flag.
+    pub fn int(&self, name: &str) -> i64 {
+        match self.values.get(name) {
+            Some(Value::Int(n)) => *n,
+            _ => 0,
+        }
+    }
+
+    /// Returns an unsigned integer flag's value, or 0 if there is no such flag.
+    pub fn uint(&self, name: &str) -> u64 {
+        match self.values.get(name) {
+            Some(Value::Uint(n)) => *n,
+            _ => 0,
+        }
+    }
+
+    /// Returns a floating-point flag's value, or 0 if there is no such flag.
+    pub fn float(&self, name: &str) -> f64 {
+        match self.values.get(name) {
+            Some(Value::Float(x)) => *x,
+            _ => 0.0,
+        }
+    }
+
+    /// Returns a duration flag's value in nanoseconds, or 0 if there is no such flag.
+    pub fn nanoseconds(&self, name: &str) -> i64 {
+        match self.values.get(name) {
+            Some(Value::Duration(n)) => *n,
+            _ => 0,
+        }
+    }
+
+    /// Returns a list flag's items, or an empty slice if there is no such flag.
+    pub fn list(&self, name: &str) -> &[String] {
+        match self.values.get(name) {
+            Some(Value::List(list)) => list,
+            _ => &[],
+        }
+    }
+
+    /// Returns the value of a flag of any type.
+    pub fn value(&self, name: &str) -> Option<&Value> {
+        self.values.get(name)
+    }
+
+    /// Sets a flag as if it had appeared on the command line.
+    pub fn set(&mut self, flag: &Flag, value: Value) {
+        match (self.values.get_mut(flag.name), value) {
+            (Some(Value::List(list)), Value::List(more)) if self.changed.contains(&flag.name) => list.extend(more),
+            (_, value) => drop(self.values.insert(flag.name, value)),
+        }
+        if !self.changed.contains(&flag.name) {
+            self.changed.push(flag.name);
+        }
+    }
+}
+
+const HELP: &Flag = &Flag::switch("help", "").short('h');
+
+/// Returns the flags of the last command in `path`, followed by the inherited ones.
+pub fn for_command(path: &[&'static Command]) -> Vec<&'static Flag> {
+    let own = path.last().map(|c| c.flags).unwrap_or_default();
+    let inherited = path.iter().rev().flat_map(|c| c.persistent);
+    own.iter().chain(inherited).chain([HELP]).collect()
+}
+
+/// Parses command-line arguments against `flags`.
+///
+/// # Errors
+/// Returns pflag's message for the first invalid argument.
+pub fn parse(flags: &[&'static Flag], args: &[OsString]) -> Result<Parsed, String> {
+    let mut parsed = Parsed::default();
+    for flag in flags.iter().rev() {
+        parsed.values.insert(flag.name, Value::parse(flag.kind, flag.default)?);
+    }
+    let mut args = args.iter();
+    while let Some(arg) = args.next() {
+        let text = arg.to_string_lossy();
+        if text == "--" {
+            parsed.before_dash = Some(parsed.args.len());
+            parsed.args.extend(args.map(|arg| arg.as_bytes().to_vec()));
+            return Ok(parsed);
+        }
+        if let Some(long) = text.strip_prefix("--") {
+            long_flag(&mut parsed, flags, &text, long, &mut args)?;
+        } else if text.len() > 1 && text.starts_with('-') {
+            short_flags(&mut parsed, flags, &text, &mut args)?;
+        } else {
+            parsed.args.push(arg.as_bytes().to_vec());
+        }
+    }
+    Ok(parsed)
+}
+
+fn long_flag<'a>(
+    parsed: &mut Parsed,
+    flags: &[&'static Flag],
+    arg: &str,
+    long: &str,
+    args: &mut impl Iterator<Item = &'a OsString>,
+) -> Result<(), String> {
+    if long.starts_with(['-', '=']) {
+        return Err(format!("bad flag syntax: {arg}"));
+    }
+    let (name, value) = match long.split_once('=') {
+        Some((name, value)) => (name, Some(value.to_owned())),
+        None => (long, None),
+    };
+    let flag = flags.iter().find(|flag| flag.name == name).ok_or_else(|| format!("unknown flag: --{name}"))?;
+    let value = match (value, flag.kind) {
+        (Some(value), _) => value,
+        (None, Kind::Bool) => "true".into(),
+        (None, _) => next_arg(args).ok_or_else(|| format!("flag needs an argument: --{name}"))?,
+    };
+    set(parsed, flag, &value)
+}
+
+fn short_flags<'a>(
+    parsed: &mut Parsed,
+    flags: &[&'static Flag],
+    arg: &str,
+    args: &mut impl Iterator<Item = &'a OsString>,
+) -> Result<(), String> {
+    let mut rest = &arg[1..];
+    while let Some(letter) = rest.chars().next() {
+        let cluster = format!("-{rest}");
+        rest = &rest[letter.len_utf8()..];
+        let flag = flags
+            .iter()
+            .find(|flag| flag.short == Some(letter))
+            .ok_or_else(|| format!("unknown shorthand flag: '{letter}' in {cluster}"))?;
+        if let Some(value) = rest.strip_prefix('=') {
+            return set(parsed, flag, value);
+        }
+        if flag.kind == Kind::Bool {
+            set(parsed, flag, "true")?;
+            continue;
+        }
+        let value = match rest {
+            "" => next_arg(args).ok_or_else(|| format!("flag needs an argument: '{letter}' in {cluster}"))?,
+            rest => rest.to_owned(),
+        };
+        return set(parsed, flag, &value);
+    }
+    Ok(())
+}
+
+fn next_arg<'a>(args: &mut impl Iterator<Item = &'a OsString>) -> Option<String> {
+    args.next().map(|arg| arg.to_string_lossy().into_owned())
+}
+
+fn set(parsed: &mut Parsed, flag: &Flag, text: &str) -> Result<(), String> {
+    let value = Value::parse(flag.kind, text).map_err(|reason| {
+        let name = match flag.short {
+            Some(short) => format!("-{short}, --{}", flag.name),
+            None => format!("--{}", flag.name),
+        };
+        format!("invalid argument {} for \"{name}\" flag: {reason}", gocompat::quote(text))
+    })?;
+    parsed.set(flag, value);
+    Ok(())
+}
+
+/// Returns the positional arguments as cobra sees them during command lookup, where an unknown flag consumes the next argument.
+pub fn without_flags(args: &[OsString], path: &[&'static Command]) -> Vec<String> {
+    positional_indexes(args, path).into_iter().map(|index| args[index].to_string_lossy().into_owned()).collect()
+}
+
+/// Returns the index of the first positional argument.
+pub fn first_positional(args: &[OsString], path: &[&'static Command]) -> Option<usize> {
+    positional_indexes(args, path).first().copied()
+}
+
+fn positional_indexes(args: &[OsString], path: &[&'static Command]) -> Vec<usize> {
+    let flags = for_command(path);
+    let takes_value = |arg: &OsStr| {
+        let arg = arg.to_string_lossy();
+        if arg.contains('=') {
+            return false;
+        }
+        match arg.strip_prefix("--") {
+            Some(name) => !flags.iter().any(|f| f.name == name && f.kind == Kind::Bool),
+            None if arg.len() == 2 && arg.starts_with('-') => {
+                !flags.iter().any(|f| f.short == arg.chars().nth(1) && f.kind == Kind::Bool)
+            }
+            None => false,
+        }
+    };
+    let mut positional = Vec::new();
+    let mut index = 0;
+    while index < args.len() {
+        let arg = args[index].as_os_str();
+        if arg == "--" {
+            break;
+        }
+        if takes_value(arg) {
+            index += 1;
+        } else if !arg.is_empty() && !arg.as_bytes().starts_with(b"-") {
+            positional.push(index);
+        }
+        index += 1;
+    }
+    positional
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FLAGS: &[Flag] = &[
+        Flag::new("limit", Kind::Int, "0", ""),
+        Flag::new("write-out", Kind::Text, "simple", "").short('w'),
+        Flag::new("endpoints", Kind::List, "127.0.0.1:2379", ""),
+        Flag::switch("prefix", ""),
+        Flag::new("ratio", Kind::Float, "0.5", ""),
+    ];
+
+    fn read(args: &[&str]) -> Result<Parsed, String> {
+        let flags: Vec<&'static Flag> = FLAGS.iter().chain([HELP]).collect();
+        parse(&flags, &args.iter().map(OsString::from).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn flags_may_appear_anywhere_before_double_dash() {
+        let p = read(&["--limit=2", "a", "--prefix", "-wjson", "--", "-b"]).unwrap();
+        assert_eq!((p.int("limit"), p.is_true("prefix"), p.text("write-out")), (2, true, "json"));
+        assert_eq!((p.args.as_slice(), p.before_dash), (&[b"a".to_vec(), b"-b".to_vec()][..], Some(1)));
+        assert!(p.is_set("limit") && !p.is_set("endpoints"));
+        assert_eq!((p.float("ratio"), read(&["--ratio", "2.25"]).unwrap().float("ratio")), (0.5, 2.25));
+    }
+
+    #[test]
+    fn lists_append_and_replace_the_default() {
+        assert_eq!(read(&[]).unwrap().list("endpoints"), ["127.0.0.1:2379"]);
+        assert_eq!(read(&["--endpoints", "a,b", "--endpoints=c"]).unwrap().list("endpoints"), ["a", "b", "c"]);
+    }
+
+    #[test]
+    fn invalid_flags_return_pflag_errors() {
+        for (args, text) in [
+            (&["--foo"][..], "unknown flag: --foo"),
+            (&["-x"], "unknown shorthand flag: 'x' in -x"),
+            (&["-hx"], "unknown shorthand flag: 'x' in -x"),
+            (&["--limit"], "flag needs an argument: --limit"),
+            (&["-w"], "flag needs an argument: 'w' in -w"),
+            (&["--=x"], "bad flag syntax: --=x"),
+            (
+                &["--ratio=x"],
+                "invalid argument \"x\" for \"--ratio\" flag: strconv.ParseFloat: parsing \"x\": invalid syntax",
+            ),
+            (
+                &["--limit=x"],
+                "invalid argument \"x\" for \"--limit\" flag: strconv.ParseInt: parsing \"x\": invalid syntax",
+            ),
+        ] {
+            assert_eq!(read(args).unwrap_err(), text, "{args:?}");
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Locates, and if necessary builds, the binaries under test.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::OnceLock;
+
+/// Returns the path of the oxetcd server binary. Uses `OXETCD_BIN` if set. Otherwise builds the binary with this test's profile and target directory, so that tests never run a stale build.
+///
+/// # Panics
+/// Panics if the build fails.
+pub fn oxetcd_binary() -> PathBuf {
+    static BUILT: OnceLock<PathBuf> = OnceLock::new();
+    let build = || build_binaries(&["etcd"]).join("etcd");
+    BUILT.get_or_init(|| std::env::var_os("OXETCD_BIN").map_or_else(build, PathBuf::from)).clone()
+}
+
+/// Builds the binaries of `packages` with this test's profile and target directory, and returns the output directory.
+///
+/// If `OXETCD_PROGRAMS` is set, returns that directory of prebuilt binaries instead. CI builds the whole workspace at once, because building one package selects different dependency features and recompiles everything.
+///
+/// # Panics
+/// Panics if the build fails or a prebuilt binary is missing.
+pub fn build_binaries(packages: &[&str]) -> PathBuf {
+    if let Some(dir) = std::env::var_os("OXETCD_PROGRAMS").map(PathBuf::from) {
+        for package in packages {
+            assert!(dir.join(package).is_file(), "{package} not found in OXETCD_PROGRAMS");
+        }
+        return dir;
+    }
+    let packages: Vec<&str> = packages.iter().flat_map(|package| ["-p", package]).collect();
+    build(&[&["--bins"], &packages[..]].concat())
+}
+
+/// Builds the `client` crate's examples in `examples/rust` and returns the output directory. Like [`build_binaries`], uses prebuilt binaries under `OXETCD_PROGRAMS` if that is set.
+///
+/// # Panics
+/// Panics if the build fails or the prebuilt examples are missing.
+pub fn build_examples() -> PathBuf {
+    if let Some(dir) = std::env::var_os("OXETCD_PROGRAMS").map(PathBuf::from) {
+        let dir = dir.join("examples");
+        let hint = "cargo build --workspace --bins --tests --examples --locked";
+        assert!(dir.join("config_watch").is_file(), "examples/config_watch not found in OXETCD_PROGRAMS; run: {hint}");
+        return dir;
+    }
+    build(&["-p", "oxetcd-client", "--examples"]).join("examples")
+}
+
+/// Runs `cargo build` with this test's profile and target directory, and returns the output directory.
+fn build(cargo_args: &[&str]) -> PathBuf {
+    let test = std::env::current_exe().expect("failed to get the path of the test binary");
+    // The test binary is at `target/<profile>/deps/<test>`.
+    let profile = test.ancestors().nth(2).expect("test binary should be under the target directory");
+    let target = profile.parent().expect("test binary should be under the target directory");
+    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let mut command = Command::new(cargo);
+    command.current_dir(env!("CARGO_MANIFEST_DIR")).args(["build", "--quiet", "--locked"]).args(cargo_args);
+    command.arg("--target-dir").arg(target);
+    if profile.ends_with("release") {
+        command.arg("--release");
+    }
+    let status = command.status().expect("failed to run cargo");
+    assert!(status.success(), "cargo build {cargo_args:?} failed: {status}");
+    profile.to_owned()
+}
+
+/// A directory of Go etcd binaries to compare against, laid out as `<version>/<program>` and `tools/<tool>`.
+#[derive(Clone, Debug)]
+pub struct Reference {
+    root: PathBuf,
+}
+
+impl Reference {
+    /// Returns the directory named by `OXETCD_REFERENCE`. If the variable is unset, reports the test as skipped and returns `None`.
+    pub fn find() -> Option<Reference> {
+        match std::env::var_os("OXETCD_REFERENCE") {
+            Some(root) => Some(Reference { root: PathBuf::from(root) }),
+            None => {
+                crate::skipped!("OXETCD_REFERENCE is not set");
+                None
+            }
+        }
+    }
+
+    /// Returns the path of `program` (`etcd`, `etcdctl` or `etcdutl`) for a Go etcd minor version such as `3.7`.
+    pub fn program(&self, version: &str, program: &str) -> PathBuf {
+        self.existing(self.root.join(version).join(program))
+    }
+
+    /// Returns the path of a Go tool: `bbolt`, `etcd-dump-db` or `etcd-dump-logs`.
+    pub fn tool(&self, name: &str) -> PathBuf {
+        self.existing(self.root.join("tools").join(name))
+    }
+
+    /// Returns whether this Go etcd version is installed. Version 3.5 does not build on every system.
+    pub fn has(&self, version: &str) -> bool {
+        self.root.join(version).join("etcd").is_file()
+    }
+
+    fn existing(&self, path: PathBuf) -> PathBuf {
+        assert!(Path::new(&path).is_file(), "{} not found in OXETCD_REFERENCE", path.display());
+        path
+    }
+}
+
+/// Returns the Go etcd server binary for a minor version such as `3.7`. Reports the test as skipped and returns `None` if `OXETCD_REFERENCE` is unset, or if 3.5, which does not build on every system, is requested but missing.
+pub fn go_etcd(version: &str) -> Option<PathBuf> {
+    let reference = Reference::find()?;
+    if version == "3.5" && !reference.has(version) {
+        crate::skipped!("OXETCD_REFERENCE has no {version}");
+        return None;
+    }
+    Some(reference.program(version, "etcd"))
+}
+
+/// Reads a count from an environment variable such as `OXETCD_KILLS`, or returns `default` if it is unset.
+pub fn env_count(variable: &str, default: u64) -> u64 {
+    match std::env::var(variable) {
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, not {text:?}")),
+        Err(_) => default,
+    }
+}
+
+/// Resolves `path` relative to the repository root.
+pub fn source(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
+}
+
+/// Reads the text file at `path`, relative to the repository root.
+///
+/// # Panics
+/// Panics if the file cannot be read.
+pub fn read_source(path: &str) -> String {
+    std::fs::read_to_string(source(path)).unwrap_or_else(|e| panic!("{path}: {e}"))
+}

@@ -1,0 +1,181 @@
+//! Fills the disk of a follower and then of the leader in a three-member cluster.
+//!
+//! A member with a full disk rejects puts with `mvcc: database space exceeded`. It raises no alarm, so the error clears once space is freed. It still serves reads and deletes, and transfers leadership if it is the leader. It exits only when its preallocated WAL space also runs out, and can be restarted once there is space. No acknowledged write is lost.
+//!
+//! Go etcd (v3.7.1) rejects nothing in advance. Leader or not, it exits at the first failed backend or WAL write (`failed to commit tx`, level fatal, about a second after the first large puts). The other members continue, and it can rejoin once there is space. `go_member_exits_on_full_disk` verifies this.
+
+use api::pb::etcdserverpb as pb;
+use oxetcd_e2e::request;
+use oxetcd_e2e::cluster::{self, TestCluster};
+use oxetcd_e2e::mount::SmallDisk;
+use oxetcd_e2e::paths::{Reference, oxetcd_binary};
+use oxetcd_e2e::process::Launch;
+use oxetcd_e2e::temp::TempDir;
+use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tonic::Status;
+
+/// A long election timeout, so that only a full disk, not CPU load, changes the leader.
+const FLAGS: [&str; 2] = ["--heartbeat-interval=100", "--election-timeout=4000"];
+/// Size of each member's disk: several times the WAL and backend space that these tests need.
+const DISK_BYTES: u64 = 900 << 20;
+const VALUE_BYTES: usize = 512 << 10;
+/// Number of large puts that exceeds two 64 MiB segments, which is more than the preallocated WAL space.
+const PUTS_TO_EXHAUST_WAL: usize = 300;
+const SPACE_EXCEEDED: &str = "etcdserver: mvcc: database space exceeded";
+/// The ENOSPC message without its first letter, which Rust and Go capitalize differently.
+const ENOSPC_TEXT: &str = "o space left on device";
+
+/// Three members on separate small disks, and the last acknowledged revision of each key.
+struct Fixture {
+    cluster: TestCluster,
+    disks: Vec<SmallDisk>,
+    acknowledged: BTreeMap<String, i64>,
+    _dir: TempDir,
+}
+
+impl Fixture {
+    fn new(binary: &Path) -> Option<Fixture> {
+        let dir = TempDir::new("full");
+        let mount = |n: usize| SmallDisk::mount(&dir.join(&format!("disk{n}")), DISK_BYTES);
+        let disks: Vec<SmallDisk> = (0..3).map(mount).collect::<Option<_>>()?;
+        let configure = |n: usize, launch: Launch| {
+            let data_dir = dir.join(&format!("disk{n}")).join("data");
+            Launch { data_dir, ..launch }.with_flags(&FLAGS)
+        };
+        let cluster = TestCluster::bootstrap_with(&vec![binary.to_owned(); 3], dir.path(), configure);
+        Some(Fixture { cluster, disks, acknowledged: BTreeMap::new(), _dir: dir })
+    }
+
+    /// Sends a large put to a member. Cycles through ten keys so that values get overwritten.
+    async fn put(&mut self, member: usize, n: usize) -> Result<(), Status> {
+        let key = format!("k{}", n % 10);
+        let request =
+            pb::PutRequest { key: key.clone().into(), value: vec![7; VALUE_BYTES].into(), ..Default::default() };
+        let result: pb::PutResponse = Wire::lazy(&self.cluster.url(member), RPC_TIMEOUT).unary(request::PUT, &request).await?;
+        self.acknowledged.insert(key, result.header.expect("missing response header").revision);
+        Ok(())
+    }
+
+    async fn load(&mut self, member: usize, puts: usize) {
+        for n in 0..puts {
+            let result = self.put(member, n).await;
+            result.unwrap_or_else(|e| panic!("put {n} through {member}: {e}\n{}", self.cluster.logs()));
+        }
+    }
+
+    /// Sends puts to a member until it rejects one for lack of space.
+    async fn put_until_rejected(&mut self, member: usize) {
+        let deadline = Instant::now() + cluster::CLUSTER_TIMEOUT;
+        for n in 0.. {
+            match self.put(member, n).await {
+                Err(e) if e.message() == SPACE_EXCEEDED => return,
+                other => assert!(Instant::now() < deadline, "member {member} does not reject puts: {other:?}\n{}", self.cluster.logs()),
+            }
+        }
+    }
+
+    /// Asserts that a member still serves reads and deletes.
+    async fn assert_serves_reads_and_deletes(&self, member: usize) {
+        let client = Wire::lazy(&self.cluster.url(member), RPC_TIMEOUT);
+        let found: pb::RangeResponse = client.unary(request::RANGE, &request::get("k1")).await.expect("range request failed");
+        assert_eq!(found.count, 1);
+        let deleted: pb::DeleteRangeResponse =
+            client.unary(request::DELETE, &request::delete("nothing", "")).await.expect("delete failed");
+        assert_eq!(deleted.deleted, 0);
+    }
+
+    /// Asserts that the members are consistent and that each has every acknowledged write.
+    async fn assert_no_lost_writes(&self) {
+        self.cluster.assert_consistent().await;
+        for n in self.cluster.running() {
+            let client = Wire::lazy(&self.cluster.url(n), RPC_TIMEOUT);
+            for (key, revision) in &self.acknowledged {
+                let found: pb::RangeResponse = client.unary(request::RANGE, &request::get(key)).await.expect("range request failed");
+                let stored = found.kvs.first().map(|kv| kv.mod_revision);
+                // The stored revision may be newer, because a put that returned an error may still have been applied.
+                assert!(stored >= Some(*revision), "{key} at {n}: {stored:?}, acknowledged at {revision}");
+            }
+        }
+    }
+
+    /// Waits for a leader other than `before`, which is transferring leadership, and returns its index.
+    async fn wait_for_new_leader(&self, before: usize) -> usize {
+        let deadline = Instant::now() + RPC_TIMEOUT;
+        loop {
+            let now = self.cluster.leader().await;
+            if now != before {
+                return now;
+            }
+            assert!(Instant::now() < deadline, "the leader did not change\n{}", self.cluster.logs());
+        }
+    }
+
+    /// Waits for member `n` to fail with ENOSPC, frees its disk, restarts it and checks that no write was lost.
+    async fn assert_exits_and_recovers(&mut self, n: usize) {
+        let exited = self.cluster.server(n).wait_for_log(ENOSPC_TEXT, Duration::from_secs(120));
+        assert!(exited, "member {n} did not run out of disk space\n{}", self.cluster.logs());
+        self.cluster.kill(n);
+        self.disks[n].clear();
+        self.cluster.start(n);
+        self.assert_no_lost_writes().await;
+    }
+}
+
+#[tokio::test]
+async fn member_survives_full_disk_until_wal_is_exhausted() {
+    let Some(mut fixture) = Fixture::new(&oxetcd_binary()) else { return };
+    // Write only a little, so that no backend flush is in progress when the disk fills up.
+    fixture.load(0, 2).await;
+    let leader = fixture.cluster.leader().await;
+    let follower = (leader + 1) % 3;
+
+    fixture.disks[follower].fill();
+    fixture.put_until_rejected(follower).await;
+    fixture.load(leader, 20).await;
+    fixture.assert_serves_reads_and_deletes(follower).await;
+    assert_eq!(fixture.cluster.leader().await, leader, "a follower's full disk should not change the leader");
+    fixture.disks[follower].clear();
+    fixture.cluster.put_with_retry(follower, "room").await;
+    fixture.assert_no_lost_writes().await;
+
+    fixture.disks[leader].fill();
+    fixture.put_until_rejected(leader).await;
+    let transferred = fixture.cluster.server(leader).wait_for_log("the disk is full; transferring leadership to", RPC_TIMEOUT);
+    assert!(transferred, "{}", fixture.cluster.logs());
+    let next = fixture.wait_for_new_leader(leader).await;
+    fixture.load(next, 20).await;
+    fixture.assert_serves_reads_and_deletes(leader).await;
+    fixture.assert_serves_reads_and_deletes(next).await;
+
+    fixture.load(next, PUTS_TO_EXHAUST_WAL).await;
+    fixture.assert_exits_and_recovers(leader).await;
+}
+
+#[tokio::test]
+async fn go_member_exits_on_full_disk() {
+    let Some(reference) = Reference::find() else { return };
+    let Some(mut fixture) = Fixture::new(&reference.program("3.7", "etcd")) else { return };
+    fixture.load(0, 20).await;
+    let leader = fixture.cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    fixture.disks[follower].fill();
+    fixture.load(leader, 60).await;
+    fixture.assert_exits_and_recovers(follower).await;
+
+    let leader = fixture.cluster.leader().await;
+    fixture.disks[leader].fill();
+    let deadline = Instant::now() + RPC_TIMEOUT;
+    for n in 0.. {
+        match fixture.put(leader, n).await {
+            Ok(()) => assert!(Instant::now() < deadline, "the leader did not run out of disk space"),
+            Err(e) => {
+                assert_ne!(e.message(), SPACE_EXCEEDED);
+                break;
+            }
+        }
+    }
+    fixture.assert_exits_and_recovers(leader).await;
+}

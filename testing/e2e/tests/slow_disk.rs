@@ -1,0 +1,111 @@
+//! Delays one member's fsyncs by two seconds while clients send puts to each of three members, and prints the longest stalls.
+//!
+//! The delay is injected with strace, so it also works on Go etcd builds without failpoints: set `OXETCD_BIN` and `OXETCD_SLOW_SECONDS=20`. crates/cmd/etcd/tests/failpoints.rs has the failpoint-based equivalent.
+
+use api::pb::etcdserverpb as pb;
+use oxetcd_e2e::cluster::TestCluster;
+use oxetcd_e2e::paths::{env_count, oxetcd_binary};
+use oxetcd_e2e::temp::TempDir;
+use oxetcd_e2e::wire::Wire;
+use oxetcd_e2e::{request, skipped};
+use std::io::{BufRead as _, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// Delay between a response and the client's next put.
+const PAUSE: Duration = Duration::from_millis(2);
+/// Client timeout, which is longer than the server's request timeout.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An attached strace that delays a process's fsyncs until it is dropped.
+struct Delay(Child);
+
+impl Delay {
+    fn attach(pid: u32) -> Result<Delay, String> {
+        let mut strace = Command::new("strace");
+        strace.args(["-f", "-o", "/dev/null", "-e", "trace=fdatasync,fsync", "-p", &pid.to_string()]);
+        strace.args(["-e", "inject=fdatasync,fsync:delay_exit=2000000"]);
+        let mut delay = Delay(strace.stderr(Stdio::piped()).spawn().map_err(|e| format!("strace: {e}"))?);
+        let mut output = String::new();
+        BufReader::new(delay.0.stderr.as_mut().expect("stdio should be piped")).read_line(&mut output).expect("read failed");
+        if output.contains(" attached") { Ok(delay) } else { Err(output) }
+    }
+}
+
+impl Drop for Delay {
+    fn drop(&mut self) {
+        self.0.kill().and_then(|()| self.0.wait()).expect("failed to kill the process");
+    }
+}
+
+/// Put statistics of one client.
+#[derive(Debug, Default)]
+struct PutStats {
+    puts: u64,
+    failed: u64,
+    /// Longest period without a successful put.
+    longest_stall: Duration,
+}
+
+async fn puts(client: Wire, deadline: Instant) -> PutStats {
+    let (mut stats, mut last) = (PutStats::default(), Instant::now());
+    while Instant::now() < deadline {
+        let result = client.unary::<_, pb::PutResponse>(request::PUT, &request::put("k", "v")).await;
+        stats.longest_stall = stats.longest_stall.max(last.elapsed());
+        match result {
+            Ok(_) => (stats.puts, last) = (stats.puts + 1, Instant::now()),
+            Err(_) => stats.failed += 1,
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    stats
+}
+
+/// Returns whether the test machine stalls for half an election timeout before `deadline`. If it does, elections cannot be attributed to the slow disk.
+async fn detect_machine_stall(deadline: Instant) -> bool {
+    while let Some(before) = Some(Instant::now()).filter(|now| *now < deadline) {
+        tokio::time::sleep(10 * PAUSE).await;
+        if before.elapsed() > Duration::from_millis(500) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Slows the disk of member `slow` while member 0 is the leader. Returns the final leader and the number of terms that passed, or `None` if skipped.
+async fn with_slow_disk(slow: usize) -> Option<(usize, u64)> {
+    let dir = TempDir::for_cluster("slow-disk");
+    let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
+    cluster.ensure_leader(0).await;
+    cluster.assert_consistent().await;
+    let term = cluster.term().await;
+    let delay = Delay::attach(cluster.server(slow).pid()).inspect_err(|reason| skipped!("slow disks: {reason}")).ok()?;
+    let deadline = Instant::now() + Duration::from_secs(env_count("OXETCD_SLOW_SECONDS", 6));
+    let clients = [0, 1, 2].map(|n| tokio::spawn(puts(Wire::lazy(&cluster.url(n), CLIENT_TIMEOUT), deadline)));
+    if detect_machine_stall(deadline).await {
+        skipped!("slow disks: the test machine stalled");
+        return None;
+    }
+    for (n, client) in clients.into_iter().enumerate() {
+        let stats = client.await.expect("the task panicked");
+        println!("disk {slow} is slow, through member {n}: {stats:.2?}");
+        assert!(n == slow || stats.puts > 10, "the slow disk stalled the healthy majority");
+    }
+    let after = (cluster.leader().await, cluster.term().await - term);
+    println!("disk {slow} is slow: (leader, terms elapsed) = {after:?}");
+    drop(delay);
+    cluster.assert_consistent().await;
+    Some(after)
+}
+
+#[tokio::test]
+async fn slow_follower_disk_causes_no_election() {
+    let Some(after) = with_slow_disk(1).await else { return };
+    assert_eq!(after, (0, 0));
+}
+
+#[tokio::test]
+async fn a_leader_with_a_slow_disk_is_replaced() {
+    let Some((leader, _)) = with_slow_disk(0).await else { return };
+    assert_ne!(leader, 0);
+}

@@ -1,0 +1,406 @@
+//! Command-line interface of the simulator. See [`USAGE`] for the modes and flags.
+
+use sim::cluster::Repro;
+use sim::parallel;
+use std::ops::ControlFlow;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+const USAGE: &str = "\
+usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose] [--keep-going]
+       sim --cluster --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going] [--shorten S]
+                     [--users]
+       sim --story 'PLAN_SEED RUN_SEED OVERRIDE...' [--verbose]
+       sim --scenarios [--seeds FROM..TO] [--only NAME] [--verbose]
+       sim --mutants [--seeds FROM..TO] [--only NAME] [--shorten S]      (requires the cargo feature mutants)
+       sim --sweep SEED|FROM..TO [--steps N] [--stride N] [--seconds S] [--at-least N]
+       sim --crash-at OPERATION:lose|random|keep --seeds SEED..SEED+1 [--steps N] [--verbose]
+
+  --seeds FROM..TO   run these seeds with random faults, each twice to check that the traces are identical
+  --cluster          simulate clusters instead of a single member; one seed in 20 is run twice
+  --users            run only the seeds whose clusters have users and roles
+  --mutants          enable each deliberate bug in turn; fail if no cluster seed detects it
+  --scenarios        run clusters set up to trigger known etcd bugs; fail if a check fails or a trigger never occurs
+  --shorten S        spend up to S seconds shrinking a failure, then print the reproducer and its last events
+                     (default 60; 0 with --mutants)
+  --story REPRO      replay a reproducer printed by --shorten
+  --only NAME        run only this mutant or scenario
+  --sweep SEED       perform a short run without random faults, then repeat it with a crash at each disk
+                     operation, in each mode of losing unsynced data
+  --crash-at OP:MODE replay one run of a sweep
+  --steps N          number of steps per run (default 400; 60 in a sweep)
+  --stride N         in a sweep, crash only at every Nth disk operation
+  --seconds S        start no more seeds after S seconds
+  --at-least N       fail if fewer than N seeds passed or were swept
+  --jobs N           number of threads; does not affect the output (default: number of CPUs; 1 with --verbose)
+  --verbose          print every event of each seed's first run
+  --keep-going       continue after a seed fails";
+
+/// Default time limit for shrinking a failing run to a smaller reproducer.
+const SHRINK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of final trace lines to print for a reproducer.
+const TAIL_LINES: usize = 60;
+/// Every Nth cluster seed is run twice to check determinism.
+const RERUN_EVERY: u64 = 20;
+
+struct Args {
+    seeds: std::ops::Range<u64>,
+    sweep: bool,
+    cluster: bool,
+    mutants: bool,
+    scenarios: bool,
+    only: Option<String>,
+    crash_at: Option<(u64, disk::Crash)>,
+    steps: Option<u64>,
+    stride: u64,
+    limit: Duration,
+    at_least: u64,
+    jobs: usize,
+    verbose: bool,
+    keep_going: bool,
+    users: bool,
+    shrink_timeout: Option<Duration>,
+    repro: Option<Repro>,
+}
+
+impl Args {
+    /// Returns whether the mutant or scenario `name` passes the `--only` filter.
+    fn is_selected(&self, name: &str) -> bool {
+        self.only.as_deref().is_none_or(|only| only == name)
+    }
+}
+
+fn main() -> ExitCode {
+    let args = match parse(std::env::args().skip(1)) {
+        Ok(args) => args,
+        Err(e) => {
+            eprintln!("sim: {e}\n{USAGE}");
+            return ExitCode::from(2);
+        }
+    };
+    let failed = match args {
+        Args { crash_at: Some((at, mode)), .. } => replay(&args, at, mode),
+        Args { sweep: true, .. } => sweep(&args),
+        Args { mutants: true, .. } => mutants(&args),
+        Args { scenarios: true, .. } => run_scenarios(&args),
+        Args { repro: Some(ref repro), .. } => run_repro(repro, args.verbose),
+        Args { cluster: true, .. } => run_clusters(&args),
+        _ => run_seeds(&args),
+    };
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs seeds in parallel until the time limit and returns the number of failures.
+///
+/// `on_result` receives the results in seed order and returns whether the seed passed. Stops at the first failure unless `--keep-going` is set.
+fn for_each_seed<T: Send>(args: &Args, run: impl Fn(u64) -> T + Sync, mut on_result: impl FnMut(u64, T) -> bool) -> u64 {
+    let (started, mut failed) = (Instant::now(), 0);
+    let seeds = args.seeds.clone().filter(|seed| !args.users || sim::cluster::has_users(*seed));
+    let seeds = seeds.take_while(|_| started.elapsed() < args.limit);
+    parallel::for_each_ordered(args.jobs, seeds, run, |seed, result| {
+        let passed = on_result(seed, result);
+        failed += u64::from(!passed);
+        if passed || args.keep_going { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    failed
+}
+
+fn run_seeds(args: &Args) -> u64 {
+    let steps = args.steps.unwrap_or(400);
+    let run = |seed| match (sim::world::run(seed, steps, args.verbose), sim::world::run(seed, steps, false)) {
+        (Ok(a), Ok(b)) if a == b => Ok(a),
+        (Ok(a), Ok(b)) => Err(format!("runs differ: {a:?} and {b:?}")),
+        (Err(a), Err(b)) if a != b => Err(format!("runs differ: {a} and {b}")),
+        (Err(e), _) | (_, Err(e)) => Err(e),
+    };
+    let (mut done, mut total) = (0, sim::world::Report::default());
+    let failed = for_each_seed(args, run, |seed, result| {
+        match &result {
+            Ok(report) => {
+                done += 1;
+                total.add(report);
+            }
+            Err(error) => {
+                let replay_args = format!("--seeds {seed}..{} --steps {steps}", seed + 1);
+                report_failure(&format!("seed {seed}"), error, &replay_args);
+            }
+        }
+        result.is_ok()
+    });
+    println!("{done} seeds, each run twice: {total}");
+    println!("{done} passed, {failed} failed");
+    failed + too_few(done, args)
+}
+
+#[cfg(not(feature = "mutants"))]
+fn mutants(_: &Args) -> u64 {
+    eprintln!("sim: this build has no mutants: cargo run -p oxetcd-sim --features mutants --bin sim -- --mutants");
+    1
+}
+
+/// Returns the first seed that detects the mutant `name`, and the error it reports. Scenarios are not used, because they are tailored to known bugs.
+#[cfg(feature = "mutants")]
+fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
+    // The active mutant is thread-local, so each worker must enable it.
+    let on = || failpoint::mutant::switch_to(Some(name)).expect("the name comes from MUTANTS");
+    let (seed, error) = parallel::find_map(args.jobs, args.seeds.clone(), |seed| {
+        on();
+        sim::cluster::run(seed, args.verbose).err()
+    })?;
+    on();
+    let shrunk = shrink(Repro::from_seed(seed), args.shrink_timeout.unwrap_or_default());
+    failpoint::mutant::switch_to(None).expect("disabling mutants cannot fail");
+    let lines = shrunk.map(|s| format!(", {} events, {} after shrinking", s.lines.0, s.lines.1));
+    Some((format!("seed {seed}{}", lines.unwrap_or_default()), error))
+}
+
+/// Prints the first seed that detects each mutant, and returns the number of undetected mutants.
+#[cfg(feature = "mutants")]
+fn mutants(args: &Args) -> u64 {
+    // Mutants are expected to cause panics. Silence them, because each is reported as the seed's error.
+    std::panic::set_hook(Box::new(|_| ()));
+    let chosen: Vec<_> = failpoint::mutant::MUTANTS.iter().filter(|(name, _)| args.is_selected(name)).collect();
+    let mut missed = u64::from(chosen.is_empty());
+    for (name, description) in chosen {
+        match detect_mutant(args, name) {
+            Some((by, error)) => println!("| `{name}` | {description} | {by} | {:.120} |", error.replace('|', "/")),
+            None => {
+                missed += 1;
+                println!("| `{name}` | {description} | not detected in {} seeds | |", args.seeds.end - args.seeds.start);
+            }
+        }
+    }
+    missed
+}
+
+/// Runs the selected scenarios and returns the number of failures. A scenario also fails if its trigger condition never occurs.
+fn run_scenarios(args: &Args) -> u64 {
+    let chosen: Vec<_> = sim::cluster::SCENARIOS.iter().filter(|scenario| args.is_selected(scenario.name)).collect();
+    let mut failed = u64::from(chosen.is_empty());
+    for scenario in chosen {
+        let mut triggered = 0;
+        parallel::for_each_ordered(
+            args.jobs,
+            args.seeds.clone(),
+            |seed| scenario.run(seed, args.verbose),
+            |seed, result| {
+                match result {
+                    Ok(times) => triggered += times,
+                    Err(error) => {
+                        failed += 1;
+                        let replay_args = format!("--scenarios --only {} --seeds {seed}", scenario.name);
+                        report_failure(&format!("{}, seed {seed}", scenario.name), &error, &replay_args);
+                        shrink(Repro::from_scenario(scenario, seed), args.shrink_timeout.unwrap_or(SHRINK_TIMEOUT));
+                    }
+                }
+                ControlFlow::Continue(())
+            },
+        );
+        println!("| `{}` | {} | {triggered} |", scenario.name, scenario.bug);
+        if triggered == 0 {
+            failed += 1;
+            eprintln!("{}: the scenario's trigger condition never occurred", scenario.name);
+        }
+    }
+    failed
+}
+
+fn run_clusters(args: &Args) -> u64 {
+    let run = |seed| {
+        let first = sim::cluster::run(seed, args.verbose);
+        // Check determinism: a second run of the same seed must give the same result.
+        match (seed % RERUN_EVERY == 0).then(|| sim::cluster::run(seed, false)) {
+            Some(second) if second != first => Err(format!("runs differ: {first:?} and {second:?}")),
+            _ => first,
+        }
+    };
+    let mut totals = sim::cluster::Totals::default();
+    let failed = for_each_seed(args, run, |seed, result| {
+        match &result {
+            Ok(report) => totals.add(report),
+            Err(error) => {
+                report_failure(&format!("seed {seed}"), error, &format!("--cluster --seeds {seed}..{}", seed + 1));
+                shrink(Repro::from_seed(seed), args.shrink_timeout.unwrap_or(SHRINK_TIMEOUT));
+            }
+        }
+        result.is_ok()
+    });
+    println!("{totals}");
+    println!("{} passed, {failed} failed", totals.seeds);
+    failed + too_few(totals.seeds, args)
+}
+
+/// Prints a failure, the command that replays it, and the git commit.
+fn report_failure(description: &str, error: &str, replay_args: &str) {
+    eprintln!("{description} failed: {error}");
+    eprintln!("replay: cargo run -p oxetcd-sim --bin sim -- {replay_args} --verbose");
+    eprintln!("commit: {}", commit());
+}
+
+/// Returns the git commit of the working directory, noting any uncommitted changes.
+fn commit() -> String {
+    let git = |args: &[&str]| {
+        let output = std::process::Command::new("git").args(args).output().ok().filter(|o| o.status.success())?;
+        Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    let changed = git(&["status", "--porcelain"]).is_some_and(|status| !status.is_empty());
+    let known = git(&["rev-parse", "HEAD"]).unwrap_or_else(|| "unknown".into());
+    known + if changed { ", with uncommitted changes" } else { "" }
+}
+
+/// Shrinks a failing run for up to `timeout` and prints the smallest reproducer found.
+fn shrink(repro: Repro, timeout: Duration) -> Option<sim::cluster::Shrunk> {
+    if timeout.is_zero() {
+        return None;
+    }
+    // Silence panics, which would otherwise be printed for every failing attempt.
+    let hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(|_| ()));
+    let started = Instant::now();
+    let shrunk = sim::cluster::shrink(repro, TAIL_LINES, || started.elapsed() >= timeout);
+    std::panic::set_hook(hook);
+    let shrunk = shrunk?;
+    eprintln!("last events of the smallest reproducer:");
+    shrunk.last.iter().for_each(|line| eprintln!("{line}"));
+    let seconds = |us: u64| us as f64 / 1e6;
+    eprintln!(
+        "{}\n{} events instead of {}, {:.1} simulated seconds instead of {:.1}\nreplay: cargo run -p oxetcd-sim --bin sim -- --story '{}' \
+         --verbose",
+        shrunk.error,
+        shrunk.lines.1,
+        shrunk.lines.0,
+        seconds(shrunk.duration_us.1),
+        seconds(shrunk.duration_us.0),
+        shrunk.repro
+    );
+    Some(shrunk)
+}
+
+fn run_repro(repro: &Repro, verbose: bool) -> u64 {
+    match repro.run(verbose) {
+        Ok(report) => {
+            println!("passed: {report:?}");
+            0
+        }
+        Err(error) => {
+            eprintln!("the reproducer failed: {error}");
+            1
+        }
+    }
+}
+
+fn sweep(args: &Args) -> u64 {
+    let steps = args.steps.unwrap_or(60);
+    let (mut runs, mut operations, mut done) = (0, 0, 0);
+    let failed = for_each_seed(
+        args,
+        |seed| sim::sweep::run(seed, steps, args.stride),
+        |seed, result| {
+            match &result {
+                Ok(report) => {
+                    (done, runs, operations) = (done + 1, runs + report.runs, operations + report.operations)
+                }
+                Err(error) => {
+                    let replay_args = format!("--crash-at OP:MODE --seeds {seed}..{} --steps {steps}", seed + 1);
+                    report_failure(&format!("sweep of seed {seed}"), error, &replay_args);
+                }
+            }
+            result.is_ok()
+        },
+    );
+    println!("{done} seeds swept: {operations} disk operations, {runs} runs with an injected crash");
+    failed + too_few(done, args)
+}
+
+/// Returns 1 (a failure) if fewer seeds ran than `--at-least` requires, and 0 otherwise.
+fn too_few(done: u64, args: &Args) -> u64 {
+    let few = done < args.at_least;
+    if few {
+        eprintln!("sim: only {done} seeds ran, but --at-least requires {}", args.at_least);
+    }
+    u64::from(few)
+}
+
+fn replay(args: &Args, at: u64, mode: disk::Crash) -> u64 {
+    let steps = args.steps.unwrap_or(60);
+    match sim::world::run_with_crash(args.seeds.start, steps, Some(at), mode, args.verbose) {
+        Ok(report) => {
+            println!("passed: {report}");
+            0
+        }
+        Err(e) => {
+            eprintln!("seed {} failed: {e}\ncommit: {}", args.seeds.start, commit());
+            1
+        }
+    }
+}
+
+fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
+    let mut parsed = Args {
+        seeds: 0..100,
+        sweep: false,
+        cluster: false,
+        mutants: false,
+        scenarios: false,
+        only: None,
+        crash_at: None,
+        steps: None,
+        stride: 1,
+        limit: Duration::MAX,
+        at_least: 0,
+        jobs: parallel::cpu_count(),
+        verbose: false,
+        keep_going: false,
+        users: false,
+        shrink_timeout: None,
+        repro: None,
+    };
+    while let Some(flag) = args.next() {
+        let mut value = || args.next().ok_or(format!("{flag} needs a value"));
+        match flag.as_str() {
+            "--seeds" => parsed.seeds = range(&value()?)?,
+            "--mutants" => parsed.mutants = true,
+            "--scenarios" => parsed.scenarios = true,
+            "--only" => parsed.only = Some(value()?),
+            "--cluster" => parsed.cluster = true,
+            "--sweep" => (parsed.sweep, parsed.seeds) = (true, range(&value()?)?),
+            "--crash-at" => parsed.crash_at = Some(crash(&value()?)?),
+            "--steps" => parsed.steps = Some(number(&value()?)?),
+            "--stride" => parsed.stride = number(&value()?)?,
+            "--seconds" => parsed.limit = Duration::from_secs(number(&value()?)?),
+            "--at-least" => parsed.at_least = number(&value()?)?,
+            "--jobs" => parsed.jobs = number(&value()?)? as usize,
+            "--verbose" => parsed.verbose = true,
+            "--keep-going" => parsed.keep_going = true,
+            "--users" => parsed.users = true,
+            "--shorten" => parsed.shrink_timeout = Some(Duration::from_secs(number(&value()?)?)),
+            "--story" => parsed.repro = Some(value()?.parse()?),
+            other => return Err(format!("unknown flag {other}")),
+        }
+    }
+    // Use one thread with `--verbose`, because interleaved traces are unreadable.
+    parsed.jobs = if parsed.verbose { 1 } else { parsed.jobs };
+    Ok(parsed)
+}
+
+fn range(text: &str) -> Result<std::ops::Range<u64>, String> {
+    match text.split_once("..") {
+        Some((from, to)) => Ok(number(from)?..number(to)?),
+        None => number(text).map(|n| n..n + 1),
+    }
+}
+
+fn crash(text: &str) -> Result<(u64, disk::Crash), String> {
+    let (at, mode) = text.split_once(':').ok_or("--crash-at takes OPERATION:MODE")?;
+    let mode = match mode {
+        "lose" => disk::Crash::Lose,
+        "random" => disk::Crash::Random,
+        "keep" => disk::Crash::Keep,
+        other => return Err(format!("unknown mode {other}")),
+    };
+    Ok((number(at)?, mode))
+}
+
+fn number(text: &str) -> Result<u64, String> {
+    text.parse().map_err(|e| format!("{text}: {e}"))
+}

@@ -1,0 +1,301 @@
+//! Simulated clients: sends random requests and checks the responses.
+//!
+//! Every acknowledged write must match a log entry proposed after the request, and its response must equal the model's result for that entry. Every linearizable read must see all writes acknowledged before it was sent. Together these rules check linearizability online, without searching the history afterward.
+
+use super::checks::permissions::Window;
+use super::checks::writes::{is_ambiguous, is_refusal};
+use super::node::Responder;
+use super::world::World;
+use crate::model::normalize;
+use crate::ops::{self, Generator, Op};
+use crate::verify::Outcome;
+use api::pb::etcdserverpb as pb;
+use member::{Request, Principal, access};
+
+/// The kind of a client request, with the data needed to check its response.
+#[derive(Clone, Debug)]
+pub enum CallKind {
+    Write(Op),
+    Read {
+        linearizable: bool,
+    },
+    KeepAlive {
+        id: i64,
+        grant: Option<(i64, u64)>,
+    },
+    TimeToLive {
+        id: i64,
+    },
+    Defragment,
+    /// A request for a database snapshot, which must include all entries up to index `from`.
+    Snapshot {
+        from: u64,
+    },
+    MoveLeader,
+    Member,
+    /// A request to validate a downgrade.
+    Downgrade,
+    /// A request for the member's status.
+    Status,
+    Leases,
+}
+
+/// A client request that awaits its response.
+#[derive(Clone, Debug)]
+pub struct PendingCall {
+    pub kind: CallKind,
+    pub node: u64,
+    pub principal: Principal,
+    pub request: Request,
+    /// The member's auth revision when it forwarded the request to the leader.
+    pub auth_revision: u64,
+    /// Number of attempts to forward the request to the leader.
+    pub attempt: u64,
+    pub sent_us: u64,
+    /// The receiving member's published applied index when the request was sent.
+    pub applied_index: u64,
+    /// Highest index applied by any member when the request was sent.
+    pub history_index: u64,
+    /// Highest index observed by any client when the request was sent.
+    pub observed_index: u64,
+}
+
+impl World {
+    /// Sends a random client request to a random running member.
+    pub(super) fn send_request(&mut self) -> Result<(), String> {
+        let Some(node) = self.random_running_member() else { return Ok(()) };
+        let (defragments, db_snapshots) = (self.plan.defragments, self.plan.db_snapshots);
+        match self.rng.below(100) {
+            n if n < defragments => {
+                let principal = self.random_principal(node);
+                self.call_as(node, principal, CallKind::Defragment, Request::Defragment(pb::DefragmentRequest {}))
+            }
+            n if n < defragments + db_snapshots => {
+                let from = self.visible(node)?.index();
+                let principal = self.random_principal(node);
+                self.call_as(node, principal, CallKind::Snapshot { from }, Request::Snapshot(pb::SnapshotRequest {}))
+            }
+            _ if self.plan.move_watchers && self.rng.one_in(40) => {
+                self.move_watchers(node);
+                Ok(())
+            }
+            _ if self.plan.downgrade && self.rng.one_in(60) => self.send_downgrade(node),
+            _ if self.plan.corrupt && self.rng.one_in(30) => self.toggle_corrupt_alarm(node),
+            _ if self.plan.update_peer_urls && self.rng.one_in(60) => self.update_peer_url(node),
+            _ if self.plan.auth && self.should_send_auth() => self.send_auth(node),
+            _ if self.rng.one_in(40) => self.send_info_request(node),
+            0..=59 => self.send_write(node),
+            60..=84 => self.send_read(node),
+            85..=96 => self.send_lease_request(node),
+            _ => self.send_move_leader(node),
+        }
+    }
+
+    fn random_running_member(&mut self) -> Option<u64> {
+        let running: Vec<u64> = self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
+        (!running.is_empty()).then(|| running[self.rng.below(running.len() as u64) as usize])
+    }
+
+    fn generate<R>(&mut self, member_id: u64, generate: impl FnOnce(&mut Generator<'_>) -> R) -> R {
+        let model = self.history.newest().clone();
+        let (serial, plan) = (self.next_call, &self.plan);
+        let (ttl, big_values, auth) = (plan.ttl, plan.big_values, plan.auth);
+        generate(&mut Generator { rng: &mut self.rng, model: &model, serial, member_id, ttl, big_values, auth })
+    }
+
+    fn random_principal(&mut self, node: u64) -> Principal {
+        if self.plan.auth { self.generate(node, |generator| generator.principal()) } else { ops::root() }
+    }
+
+    /// Decides whether to send an auth request: often until auth is enabled, and occasionally afterward.
+    fn should_send_auth(&mut self) -> bool {
+        let often = !self.history.newest().auth.enabled;
+        self.rng.one_in(if often { 4 } else { 25 })
+    }
+
+    fn send_downgrade(&mut self, node: u64) -> Result<(), String> {
+        use pb::downgrade_request::DowngradeAction;
+        let request = self.generate(node, |generator| generator.downgrade());
+        let principal = if self.rng.one_in(4) { self.random_principal(node) } else { ops::root() };
+        let kind = match request.action() {
+            DowngradeAction::Validate => CallKind::Downgrade,
+            DowngradeAction::Enable | DowngradeAction::Cancel => CallKind::Write(Op::Downgrade(request.clone())),
+        };
+        self.call_as(node, principal, kind, Request::Downgrade(request))
+    }
+
+    /// Activates the CORRUPT alarm, or deactivates it if it is active.
+    fn toggle_corrupt_alarm(&mut self, node: u64) -> Result<(), String> {
+        use pb::alarm_request::AlarmAction;
+        let alarm = pb::AlarmType::Corrupt as i32;
+        let raised = self.history.newest().alarms.iter().find(|(_, kind)| *kind == alarm).map(|(member, _)| *member);
+        let action = if raised.is_some() { AlarmAction::Deactivate } else { AlarmAction::Activate };
+        let op = Op::Alarm(pb::AlarmRequest { action: action as i32, member_id: raised.unwrap_or(node), alarm });
+        self.call(node, CallKind::Write(op.clone()), op.request())
+    }
+
+    fn send_auth(&mut self, node: u64) -> Result<(), String> {
+        let (op, principal) = self.generate(node, |generator| generator.auth_op());
+        self.call_as(node, principal, CallKind::Write(op.clone()), op.request())
+    }
+
+    fn send_write(&mut self, node: u64) -> Result<(), String> {
+        let mut op = self.generate(node, |generator| generator.op());
+        if let Op::Grant { id, .. } = &mut op
+            && self.rng.one_in(4)
+        {
+            // ID 0 makes the member choose the lease ID.
+            *id = 0;
+        }
+        let now_us = self.queue.now_us();
+        match &op {
+            Op::Grant { id, .. } => self.lease_checker.grant_requested(*id, now_us),
+            Op::Revoke { id } => self.lease_checker.revocation_requested(*id),
+            _ => {}
+        }
+        let kind = if op.is_read() { CallKind::Read { linearizable: true } } else { CallKind::Write(op.clone()) };
+        let principal = self.random_principal(node);
+        self.call_as(node, principal, kind, op.request())
+    }
+
+    fn send_read(&mut self, node: u64) -> Result<(), String> {
+        let mut range = self.generate(node, |generator| generator.range_request());
+        range.serializable = self.rng.one_in(4);
+        let linearizable = !range.serializable;
+        let principal = self.random_principal(node);
+        self.call_as(node, principal, CallKind::Read { linearizable }, Request::Range(range))
+    }
+
+    fn send_lease_request(&mut self, node: u64) -> Result<(), String> {
+        let id = self.generate(node, |generator| generator.lease_or_unknown());
+        let principal = self.random_principal(node);
+        if self.rng.one_in(3) {
+            let request = pb::LeaseTimeToLiveRequest { id, keys: self.rng.one_in(2) };
+            return self.call_as(node, principal, CallKind::TimeToLive { id }, Request::LeaseTimeToLive(request));
+        }
+        let grant = self.history.newest().lease(id);
+        let kind = CallKind::KeepAlive { id, grant };
+        self.call_as(node, principal, kind, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }))
+    }
+
+    /// Sends a Status, LeaseLeases, HashKV, Hash or MemberList request.
+    fn send_info_request(&mut self, node: u64) -> Result<(), String> {
+        let back = self.rng.below(20) as i64;
+        let revision = if self.rng.one_in(2) { (self.history.newest().revision - back).max(0) } else { 0 };
+        let linearizable = self.rng.one_in(2);
+        let (kind, request) = match self.rng.below(5) {
+            0 => (CallKind::Status, Request::Status(pb::StatusRequest {})),
+            1 => (CallKind::Leases, Request::LeaseLeases(pb::LeaseLeasesRequest {})),
+            2 => (CallKind::Read { linearizable: false }, Request::HashKv(pb::HashKvRequest { revision })),
+            3 => (CallKind::Read { linearizable: false }, Request::Hash(pb::HashRequest {})),
+            _ => (CallKind::Read { linearizable }, Request::MemberList(pb::MemberListRequest { linearizable })),
+        };
+        let principal = self.random_principal(node);
+        self.call_as(node, principal, kind, request)
+    }
+
+    fn send_move_leader(&mut self, node: u64) -> Result<(), String> {
+        let targets: Vec<u64> = self.nodes.keys().copied().collect();
+        let target_id = targets[self.rng.below(targets.len() as u64) as usize];
+        if !self.plan.move_leader {
+            return Ok(());
+        }
+        let principal = self.random_principal(node);
+        self.report.transfers_requested += 1;
+        self.call_as(node, principal, CallKind::MoveLeader, Request::MoveLeader(pb::MoveLeaderRequest { target_id }))
+    }
+
+    /// Sends a request to `node` as the root user.
+    pub(super) fn call(&mut self, node: u64, kind: CallKind, request: Request) -> Result<(), String> {
+        self.call_as(node, ops::root(), kind, request)
+    }
+
+    fn call_as(&mut self, node: u64, principal: Principal, kind: CallKind, request: Request) -> Result<(), String> {
+        let id = self.next_call;
+        self.next_call += 1;
+        if let CallKind::Write(op) = &kind {
+            self.history.record_request(op);
+        }
+        self.log_event(|| format!("{node:x}: request {id}: {request:?}, as {principal:?}"));
+        let pending = PendingCall {
+            kind,
+            node,
+            principal: principal.clone(),
+            request: request.clone(),
+            auth_revision: 0,
+            attempt: 0,
+            sent_us: self.queue.now_us(),
+            applied_index: self.visible(node)?.index(),
+            history_index: self.history.last_index(),
+            observed_index: self.observed_index,
+        };
+        self.calls.insert(id, pending);
+        self.report.requests += 1;
+        // As in the production request handler, an idle single member serves range requests without going through the core.
+        let is_idle = self.nodes[&node].process.as_ref().is_some_and(|p| !p.busy && p.member.can_skip_read_index());
+        if let Request::Range(range) = &request
+            && is_idle
+            && store::validate::check_range(range).is_ok()
+        {
+            self.report.idle_reads += u64::from(!range.serializable);
+            return self.begin_read(node, id, &principal, &request);
+        }
+        self.enqueue(node, super::node::Input::Call(Responder::Client(id), principal, request));
+        Ok(())
+    }
+
+    /// Checks a member's response to client request `id`.
+    pub(super) fn on_response(&mut self, node: u64, id: u64, mut result: Outcome) -> Result<(), String> {
+        let Some(pending) = self.calls.remove(&id) else { return Err(format!("response to unknown request {id}")) };
+        if let Ok(response) = &mut result {
+            normalize(response);
+        }
+        self.trace.mix_debug(&(id, &result));
+        self.log_event(|| format!("{node:x}: response {id}: {result:?}"));
+        let outcome = match (self.rejected_at_admission(node, &pending, &result), &pending.kind) {
+            (Ok(true), _) => Ok(()),
+            (Ok(false), CallKind::Write(op)) => self.check_write(node, &pending, op, &result),
+            (Ok(false), kind) => self.check_other(node, &pending, kind, &result),
+            (Err(e), _) => Err(e),
+        };
+        if let CallKind::Write(Op::Revoke { id }) = pending.kind
+            && !result.as_ref().is_err_and(is_ambiguous)
+        {
+            self.lease_checker.revocation_completed(id);
+        }
+        outcome.map_err(|e| format!("{id} {pending:?} returned {result:?}: {e}"))
+    }
+
+    /// Returns whether the request was correctly rejected before being proposed. Fails if it should have been rejected but was admitted.
+    fn rejected_at_admission(&mut self, node: u64, pending: &PendingCall, result: &Outcome) -> Result<bool, String> {
+        // As in Go etcd, the space and duplicate-key checks run before the permission check.
+        let full = (self.plan.quota > 0 || self.disk_may_be_full()) && *result == Err(api::Error::NoSpace);
+        let twice = *result == Err(api::Error::DuplicateKey);
+        if full || twice || result.as_ref().is_err_and(|e| is_refusal(e) || is_ambiguous(e)) {
+            return Ok(false);
+        }
+        let states = pending.applied_index..=self.visible(node)?.index();
+        let window = Window { history: &self.history, states };
+        let refused = window.check_admission(&pending.principal, &pending.request, result.as_ref().err())?;
+        self.report.forbidden_at_admission += u64::from(refused);
+        match &pending.request {
+            Request::Downgrade(r) if !refused && !r.version.is_empty() => self.check_downgrade(node, pending, r, result),
+            _ => Ok(refused),
+        }
+    }
+
+    /// Rechecks the client's permissions before relaying the leader's response to a forwarded request, as the production driver does.
+    pub(super) fn recheck_forwarded(&self, node: u64, id: u64, result: Outcome) -> Result<Outcome, String> {
+        let (pending, visible) = (&self.calls[&id], self.visible(node)?);
+        Ok(result.and_then(|response| {
+            let checked = access::check_forwarded(&pending.principal, &pending.request, &response, pending.auth_revision, &visible);
+            checked.map(|()| response)
+        }))
+    }
+
+    /// Checks that the caller of an admitted request was allowed to make it. For example, database snapshots and hashes require root.
+    pub(super) fn check_admitted(&self, node: u64, pending: &PendingCall) -> Result<(), String> {
+        let states = pending.applied_index..=self.visible(node)?.index();
+        Window { history: &self.history, states }.check_admission(&pending.principal, &pending.request, None).map(drop)
+    }
+}

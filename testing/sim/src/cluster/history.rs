@@ -1,0 +1,390 @@
+//! The cluster's committed log, with the model state after each entry.
+//!
+//! The first member to apply an index defines its entry, and every other member must apply the same entry. Responses, reads, states and watch events are compared with the model at the exact index, so no search is needed.
+
+use super::Report;
+use crate::model::{AuthInfo, Model};
+use crate::ops::{self, Op};
+use crate::verify::Outcome;
+use api::pb::etcdserverpb as pb;
+use api::raft::{ConfChange, Entry, EntryKind};
+use bytes::Bytes;
+use pb::compare::{CompareResult, TargetUnion};
+use pb::request_op::Request as TxnOp;
+use prost::Message as _;
+use member::{Request, Response};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+/// Maximum number of membership changes that a leader may not have applied when it commits an entry.
+///
+/// Raft's rules allow one: a change is proposed only after the previous one is applied, and a member with a committed but unapplied change does not campaign. Peer URL updates also count as changes.
+const UNAPPLIED_CHANGES_MAX: usize = 2;
+
+/// An entry that a member applied.
+#[derive(Debug)]
+pub struct Committed {
+    pub entry: Entry,
+    /// The request ID, or 0 for raft's internal entries and membership changes.
+    pub id: u64,
+    pub op: Option<Op>,
+    /// The user and auth revision in the request header.
+    pub auth_info: AuthInfo,
+    /// The result of applying the request to the model.
+    pub outcome: Option<Outcome>,
+    /// The model's result if the entry is a membership change.
+    pub conf_change_result: Option<Result<(), api::Error>>,
+    /// The client response that was matched to this entry, if any.
+    pub ack: Option<WriteAck>,
+}
+
+/// The response to a write, with the data needed to find its log entry.
+#[derive(Debug)]
+pub struct WriteAck {
+    pub range: std::ops::RangeInclusive<u64>,
+    /// The member that received the write. Its request IDs start with the low 16 bits of its member ID.
+    pub member: u64,
+    pub op: Op,
+    pub outcome: Outcome,
+    /// The user and auth revision pairs that the entry may carry.
+    pub auth_infos: Vec<AuthInfo>,
+}
+
+/// The committed log, starting at index 1.
+#[derive(Debug)]
+pub struct History {
+    log: Vec<Committed>,
+    /// The model state at each log index, starting at 0.
+    models: Vec<Rc<Model>>,
+    /// IDs of applied requests, used to detect a request that is applied twice.
+    ids: BTreeSet<u64>,
+    /// Number of requests with each tag that may still be applied: those sent, minus those applied or reported as not proposed.
+    outstanding: BTreeMap<Tag, u64>,
+    /// Revisions for which a client has requested a compaction.
+    compactions: BTreeSet<i64>,
+    /// Fingerprint of the unmodeled state at each index, as reported by the first member to reach it.
+    fingerprints: BTreeMap<u64, String>,
+    /// Index of the latest membership change.
+    last_conf_change: u64,
+    /// Number of lease checkpoints that recorded a remaining TTL.
+    lease_checkpoints: u64,
+}
+
+impl Default for History {
+    fn default() -> Self {
+        History {
+            log: Vec::new(),
+            models: vec![Rc::default()],
+            ids: BTreeSet::new(),
+            outstanding: BTreeMap::new(),
+            compactions: BTreeSet::new(),
+            fingerprints: BTreeMap::new(),
+            last_conf_change: 0,
+            lease_checkpoints: 0,
+        }
+    }
+}
+
+impl History {
+    pub fn last_index(&self) -> u64 {
+        self.log.len() as u64
+    }
+
+    /// Returns the index of the latest membership change.
+    pub fn last_conf_change(&self) -> u64 {
+        self.last_conf_change
+    }
+
+    pub fn newest(&self) -> &Rc<Model> {
+        self.models.last().expect("the initial state always exists")
+    }
+
+    /// Returns the model state after the entry at `index`.
+    pub fn model(&self, index: u64) -> Option<&Rc<Model>> {
+        self.models.get(usize::try_from(index).ok()?)
+    }
+
+    pub fn at(&self, index: u64) -> Option<&Committed> {
+        self.log.get(usize::try_from(index.checked_sub(1)?).ok()?)
+    }
+
+    /// Records that a member applied `entry`, and returns true if it is the first member to do so.
+    ///
+    /// # Errors
+    /// Fails if another member applied a different entry at this index, or the request was already applied.
+    pub fn record_applied(&mut self, entry: &Entry) -> Result<bool, String> {
+        if let Some(known) = self.at(entry.index) {
+            return match known.entry == *entry {
+                true => Ok(false),
+                false => Err(format!("state machine safety violated: applied {entry:?} instead of {:?}", known.entry)),
+            };
+        }
+        if entry.index != self.last_index() + 1 {
+            return Err(format!("{entry:?} was applied out of order; the last applied index is {}", self.last_index()));
+        }
+        let Decoded { id, auth_info, op, cluster_version, lease_checkpoints } = decode(entry)?;
+        self.lease_checkpoints += lease_checkpoints;
+        if id != 0 && !self.ids.insert(id) {
+            return Err(format!("the request {id:x} is applied a second time, by {entry:?}"));
+        }
+        if let Some(op) = &op {
+            self.resolve(op)?;
+        }
+        if entry.kind != EntryKind::Normal {
+            self.last_conf_change = entry.index;
+        }
+        let mut model = Model::clone(self.newest());
+        if cluster_version.is_some() {
+            model.cluster_version = cluster_version;
+        }
+        let outcome = op.as_ref().map(|op| model.apply_as(op, &auth_info, entry.index));
+        let changed = match entry.kind {
+            EntryKind::ConfChange => {
+                let change = ConfChange::decode(entry.data.clone()).map_err(|e| format!("{entry:?}: {e:?}"))?;
+                Some(Rc::make_mut(&mut model.members).apply(&change))
+            }
+            EntryKind::Normal | EntryKind::ConfChangeV2 => None,
+        };
+        self.models.push(Rc::new(model));
+        self.log.push(Committed { entry: entry.clone(), id, op, auth_info, outcome, conf_change_result: changed, ack: None });
+        Ok(true)
+    }
+
+    /// Adds the statistics derived from the log to `report`.
+    pub fn collect_stats(&self, report: &mut Report) {
+        report.lease_checkpoints = self.lease_checkpoints;
+        for ((committed, before), model) in self.log.iter().zip(&self.models).zip(&self.models[1..]) {
+            let ok = committed.outcome.as_ref().is_some_and(Result::is_ok);
+            report.versions_lowered += u64::from(model.cluster_version < before.cluster_version);
+            report.versions_raised +=
+                u64::from(before.cluster_version.is_some() && model.cluster_version > before.cluster_version);
+            report.downgrades += u64::from(model.downgrade.is_some() && before.downgrade.is_none());
+            report.auth_changes += u64::from(model.auth.revision > before.auth.revision);
+            report.auth_enabled += u64::from(model.auth.enabled && !before.auth.enabled);
+            match committed.outcome {
+                Some(Err(api::Error::PermissionDenied | api::Error::UserEmpty)) => report.forbidden_at_apply += 1,
+                Some(Err(api::Error::AuthOldRevision)) => report.old_auth_revisions += 1,
+                Some(Err(api::Error::Corrupt)) => report.refused_as_corrupt += 1,
+                _ => {}
+            }
+            match &committed.op {
+                Some(Op::Txn(r)) => {
+                    report.failed_txns += u64::from(!ok);
+                    report.compacted_txns += u64::from(committed.outcome == Some(Err(api::Error::Compacted)));
+                    report.future_txns += u64::from(committed.outcome == Some(Err(api::Error::FutureRev)));
+                    report.swaps += u64::from(has_swapped(r, committed.outcome.as_ref()));
+                    report.rewritten += u64::from(model.revision > before.revision && rewrites(model));
+                    report.nested_txns += u64::from(ops::is_nested(r));
+                }
+                Some(Op::Compact(r)) if ok => {
+                    report.compactions += 1;
+                    report.auto_compactions += u64::from(!self.compactions.contains(&r.revision));
+                    let deletes = model.events(r.revision).iter().any(|h| h.delete);
+                    report.compacted_deletes += u64::from(deletes);
+                }
+                Some(Op::Alarm(r)) if r.action == pb::alarm_request::AlarmAction::Activate as i32 => report.alarms += 1,
+                _ => {}
+            }
+        }
+    }
+
+    /// Records that a client sent `op`.
+    pub fn record_request(&mut self, op: &Op) {
+        if let Op::Compact(r) = op {
+            self.compactions.insert(r.revision);
+        }
+        tags(op).into_iter().for_each(|tag| *self.outstanding.entry(tag).or_default() += 1);
+    }
+
+    /// Records that `op` was reported to its client as not proposed.
+    ///
+    /// # Errors
+    /// Fails if the operation was applied anyway.
+    pub fn record_refusal(&mut self, op: &Op) -> Result<(), String> {
+        self.resolve(op)
+    }
+
+    /// Decrements the outstanding count of each tag of `op`. Unknown tags, such as server-chosen lease IDs, are ignored.
+    fn resolve(&mut self, op: &Op) -> Result<(), String> {
+        for tag in tags(op) {
+            match self.outstanding.get_mut(&tag) {
+                Some(0) => return Err(format!("request was applied but reported as not proposed: {op:?}")),
+                Some(left) => *left -= 1,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the voter sets that may have committed the entry at `index`, newest first. The first `initial_members` log entries bootstrap the cluster.
+    pub fn voter_sets(&self, index: u64, initial_members: u64) -> Vec<Vec<u64>> {
+        let is_change = |at: &u64| self.at(*at).is_some_and(|committed| committed.conf_change_result.is_some());
+        let changes = (initial_members + 1..=index).rev().filter(is_change).take(UNAPPLIED_CHANGES_MAX);
+        let states = std::iter::once(index).chain(changes.map(|at| at - 1));
+        states.filter_map(|at| self.model(at)).map(|model| model.members.voters()).collect()
+    }
+
+    /// Checks that members agree on the `fingerprint` of their unmodeled state at `index`.
+    ///
+    /// # Errors
+    /// Fails if a different fingerprint was reported earlier.
+    pub fn check_fingerprint(&mut self, index: u64, fingerprint: String) -> Result<(), String> {
+        let known = self.fingerprints.entry(index).or_insert_with(|| fingerprint.clone());
+        match *known == fingerprint {
+            true => Ok(()),
+            false => Err(format!("members disagree after entry {index}: {known} versus {fingerprint}")),
+        }
+    }
+
+    /// Returns whether a membership change at or after index `from` had this outcome and, if it succeeded, resulted in `members`.
+    pub fn has_conf_change(&self, from: u64, outcome: &Result<(), api::Error>, members: &[pb::Member]) -> bool {
+        let changes = (from..=self.last_index())
+            .filter(|index| self.at(*index).is_some_and(|committed| committed.conf_change_result.as_ref() == Some(outcome)));
+        changes.filter_map(|index| self.model(index)).any(|model| outcome.is_err() || model.members.matches(members))
+    }
+
+    /// Matches a write response to a log entry that has no response yet, and returns its index. With two identical requests, the earlier response may have been matched to the wrong entry; it is then reassigned.
+    pub fn match_ack(&mut self, ack: WriteAck) -> Option<u64> {
+        if let Some(free) = self.find_unmatched(&ack) {
+            return self.assign(free, ack);
+        }
+        let taken = ack.range.clone().filter(|index| self.matches_entry(*index, &ack));
+        let (index, other) = taken.into_iter().find_map(|index| {
+            let former = self.at(index)?.ack.as_ref()?;
+            Some((index, self.find_unmatched(former)?))
+        })?;
+        let former = self.log[index as usize - 1].ack.take()?;
+        self.assign(other, former)?;
+        self.assign(index, ack)
+    }
+
+    fn matches_entry(&self, index: u64, ack: &WriteAck) -> bool {
+        self.at(index).is_some_and(|found| {
+            found.id >> 48 == ack.member & 0xffff
+                && found.op.as_ref().is_some_and(|op| matches_request(op, &ack.op))
+                && found.outcome.as_ref() == Some(&ack.outcome)
+                && ack.auth_infos.contains(&found.auth_info)
+        })
+    }
+
+    fn find_unmatched(&self, ack: &WriteAck) -> Option<u64> {
+        ack
+            .range
+            .clone()
+            .find(|index| self.at(*index).is_some_and(|found| found.ack.is_none()) && self.matches_entry(*index, ack))
+    }
+
+    fn assign(&mut self, index: u64, ack: WriteAck) -> Option<u64> {
+        self.log.get_mut((index as usize).checked_sub(1)?)?.ack = Some(ack);
+        Some(index)
+    }
+}
+
+/// Returns whether the transaction compared a value for equality and succeeded.
+fn has_swapped(r: &pb::TxnRequest, outcome: Option<&Outcome>) -> bool {
+    let is_value = |c: &pb::Compare| matches!(c.target_union, Some(TargetUnion::Value(_)));
+    let expects = r.compare.iter().any(|c| is_value(c) && c.result() == CompareResult::Equal);
+    expects && matches!(outcome, Some(Ok(Response::Txn(r))) if r.succeeded)
+}
+
+/// Returns whether the latest revision changes the same key twice.
+fn rewrites(model: &Model) -> bool {
+    let events = model.events(model.revision);
+    events.iter().map(|h| &h.kv.key).collect::<BTreeSet<_>>().len() < events.len()
+}
+
+/// A part of a request by which the request is recognized in the log.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Tag {
+    /// The value of a put, which is unique to one request.
+    Value(Bytes),
+    /// The ID in a lease grant, which several requests may share.
+    Lease(i64),
+}
+
+fn tags(op: &Op) -> BTreeSet<Tag> {
+    match op {
+        Op::Put(r) => value(r).into_iter().collect(),
+        Op::Txn(r) => values(r),
+        Op::Grant { id, .. } if *id != 0 => BTreeSet::from([Tag::Lease(*id)]),
+        _ => BTreeSet::new(),
+    }
+}
+
+fn value(r: &pb::PutRequest) -> Option<Tag> {
+    (!r.value.is_empty()).then(|| Tag::Value(r.value.clone()))
+}
+
+/// Returns the values of all puts in a transaction, in both branches.
+fn values(r: &pb::TxnRequest) -> BTreeSet<Tag> {
+    let of = |op: &pb::RequestOp| match &op.request {
+        Some(TxnOp::RequestPut(r)) => value(r).into_iter().collect(),
+        Some(TxnOp::RequestTxn(r)) => values(r),
+        Some(TxnOp::RequestRange(_) | TxnOp::RequestDeleteRange(_)) | None => BTreeSet::new(),
+    };
+    r.success.iter().chain(&r.failure).flat_map(of).collect()
+}
+
+/// Returns whether the logged `op` is the `requested` one. A grant with ID 0 matches any lease ID, because the member chooses it.
+fn matches_request(op: &Op, requested: &Op) -> bool {
+    let same_ttl = matches!((op, requested), (Op::Grant { ttl, .. }, Op::Grant { id: 0, ttl: requested }) if ttl == requested);
+    same_ttl || op == requested
+}
+
+/// The request decoded from a log entry.
+#[derive(Default)]
+struct Decoded {
+    id: u64,
+    auth_info: AuthInfo,
+    /// The operation to apply to the model, if the request is modeled.
+    op: Option<Op>,
+    cluster_version: Option<String>,
+    lease_checkpoints: u64,
+}
+
+fn decode(entry: &Entry) -> Result<Decoded, String> {
+    if entry.kind != EntryKind::Normal || entry.data.is_empty() {
+        return Ok(Decoded::default());
+    }
+    let r = pb::InternalRaftRequest::decode(entry.data.clone()).map_err(|e| format!("{entry:?}: {e}"))?;
+    let header = r.header.clone().unwrap_or_default();
+    let id = if header.id == 0 { r.id } else { header.id };
+    let auth_info = AuthInfo { user: header.username, revision: header.auth_revision };
+    let checkpoints = r.lease_checkpoint.unwrap_or_default().checkpoints;
+    let lease_checkpoints = checkpoints.iter().filter(|checkpoint| checkpoint.remaining_ttl > 0).count() as u64;
+    let op = r
+        .put
+        .map(Op::Put)
+        .or(r.delete_range.map(Op::Delete))
+        .or(r.txn.map(Op::Txn))
+        .or(r.compaction.map(Op::Compact))
+        .or(r.lease_grant.map(|g| Op::Grant { id: g.id, ttl: g.ttl }))
+        .or(r.lease_revoke.map(|r| Op::Revoke { id: r.id }))
+        .or(r.alarm.map(Op::Alarm));
+    let auth = r
+        .authenticate
+        .map(Request::AssignToken)
+        .or(r.auth_enable.map(Request::AuthEnable))
+        .or(r.auth_disable.map(Request::AuthDisable))
+        .or(r.auth_status.map(Request::AuthStatus))
+        .or(r.auth_user_add.map(Request::UserAdd))
+        .or(r.auth_user_get.map(Request::UserGet))
+        .or(r.auth_user_list.map(Request::UserList))
+        .or(r.auth_user_delete.map(Request::UserDelete))
+        .or(r.auth_user_change_password.map(Request::UserChangePassword))
+        .or(r.auth_user_grant_role.map(Request::UserGrantRole))
+        .or(r.auth_user_revoke_role.map(Request::UserRevokeRole))
+        .or(r.auth_role_add.map(Request::RoleAdd))
+        .or(r.auth_role_get.map(Request::RoleGet))
+        .or(r.auth_role_list.map(Request::RoleList))
+        .or(r.auth_role_delete.map(Request::RoleDelete))
+        .or(r.auth_role_grant_permission.map(Request::RoleGrantPermission))
+        .or(r.auth_role_revoke_permission.map(Request::RoleRevokePermission));
+    let downgrade = r.downgrade_info_set.map(|r| {
+        use pb::downgrade_request::DowngradeAction;
+        let action = if r.enabled { DowngradeAction::Enable } else { DowngradeAction::Cancel };
+        Op::Downgrade(pb::DowngradeRequest { action: action as i32, version: r.ver })
+    });
+    let op = op.or(auth.map(|request| Op::Auth(Box::new(request)))).or(downgrade);
+    Ok(Decoded { id, auth_info, op, cluster_version: r.cluster_version_set.map(|r| r.ver), lease_checkpoints })
+}

@@ -1,0 +1,278 @@
+//! The liveness phase: all faults end, and the cluster must converge, serve requests, and have lost no data.
+
+use super::checks::{corruption, hashes, state};
+use super::clients::CallKind;
+use super::world::World;
+use super::{Fault, Report};
+use crate::model::Model;
+use api::pb::etcdserverpb as pb;
+use disk::Crash;
+use member::Request;
+use std::collections::BTreeMap;
+
+const SECOND_US: u64 = 1_000_000;
+/// Maximum lease TTL, in seconds, in plans where only some leases expire during the run.
+const MINUTE_S: u64 = 60;
+/// TTL of the leases granted by liveness probes, in seconds.
+const PROBE_TTL_S: i64 = 5000;
+/// Time within which the cluster must converge after faults end.
+const CONVERGE_TIMEOUT_US: u64 = 90 * SECOND_US;
+/// Time within which a member must accept writes again after its full disk is freed.
+const FULL_DISK_RECOVERY_US: u64 = 10 * SECOND_US;
+/// Number of past revisions at which members' hashes are checked.
+const OLD_HASHES: u64 = 3;
+/// Maximum duration of the fault phase. It ends earlier once all planned requests have been sent.
+const FAULT_PHASE_US: u64 = 120 * SECOND_US;
+
+/// Progress of the probe requests that verify that every voter serves clients in the liveness phase.
+#[derive(Debug, Default)]
+pub(super) struct Probes {
+    /// Number of completed rounds. The first grants leases; the second renews a lease, writes and reads; the third puts a key.
+    round: usize,
+    /// Total counts of writes, reads and renewals at which the current round is complete.
+    wanted: Option<[u64; 3]>,
+}
+
+impl World {
+    /// Runs the whole simulation: the fault phase, a liveness phase, a cluster-wide power loss, and a second liveness phase.
+    pub(super) fn run(mut self) -> Result<Report, String> {
+        let requests = self.plan.requests;
+        while self.report.requests < requests && self.queue.now_us() < FAULT_PHASE_US {
+            let next = self.queue.now_us() + SECOND_US / 2;
+            self.run_until(next)?;
+        }
+        self.run_liveness_phase()?;
+        let ids: Vec<u64> = self.nodes.keys().copied().collect();
+        ids.into_iter().for_each(|id| self.crash(id, Crash::Lose));
+        self.run_liveness_phase()?;
+        self.wait_for_lease_expiry()?;
+        self.check_corrupted_db()?;
+        self.collect_stats();
+        Ok(self.report)
+    }
+
+    fn collect_stats(&mut self) {
+        let streams = self.nodes.values().filter_map(|node| node.streams.as_ref());
+        (self.report.watch_events, self.report.gaps) =
+            streams.clone().fold((0, 0), |(events, gaps), s| (events + s.delivered, gaps + s.gaps));
+        self.report.forbidden_watches = streams.clone().map(|s| s.forbidden).sum();
+        self.report.compacted_watches = streams.clone().map(|s| s.compacted).sum();
+        self.report.fragments = streams.clone().map(|s| s.fragments).sum();
+        self.report.progress_notifications = streams.clone().map(|s| s.progress_notifications).sum();
+        self.report.full_outboxes = streams.clone().map(|s| s.full_outboxes).sum();
+        self.report.watches = streams.fold(Default::default(), |sum, s| std::array::from_fn(|n| sum[n] + s.option_counts[n]));
+        self.report.network = self.net.stats;
+        self.report.drifting = self.nodes.values().filter(|node| node.drift_ppm != 0).count() as u64;
+        self.report.members = self.nodes.len() as u64;
+        self.report.simulated_us = self.queue.now_us();
+        self.report.entries = self.history.last_index();
+        self.report.leaders = self.raft_checker.leaders();
+        self.report.votes = self.raft_checker.votes();
+        self.report.acknowledgements = self.raft_checker.acknowledgements;
+        self.report.completeness_checks = self.raft_checker.completeness_checks;
+        self.history.collect_stats(&mut self.report);
+        self.report.expired = self.lease_checker.expired;
+        self.report.trace = self.trace.hash.0;
+    }
+
+    fn run_liveness_phase(&mut self) -> Result<(), String> {
+        let now_us = self.queue.now_us();
+        self.liveness_phase = true;
+        self.liveness_since_us = now_us;
+        self.probes = Probes::default();
+        self.log_event(|| "liveness phase begins".into());
+        self.net.heal(now_us);
+        for node in self.nodes.values_mut() {
+            node.disk.inject(disk::Fault::Heal);
+            (node.paused_until_us, node.slow, node.pending_full_disk) = (0, (0, 0), None);
+        }
+        let ids: Vec<u64> = self.nodes.keys().copied().collect();
+        ids.iter().for_each(|id| self.schedule_wake(*id, now_us));
+        let expired = self.lease_checker.expired;
+        self.converge(now_us + CONVERGE_TIMEOUT_US)?;
+        // Count the leases that expired in this phase. `check_all` reports any that should have expired but did not.
+        self.report.lease_expiry_checks += self.lease_checker.expired - expired;
+        self.check_all()
+    }
+
+    /// Runs until every voter has served a write and a read and all members have applied the same index. Fails after `until_us`.
+    fn converge(&mut self, until_us: u64) -> Result<(), String> {
+        let begin_us = self.queue.now_us();
+        loop {
+            let next = self.queue.now_us() + SECOND_US;
+            self.run_until(next)?;
+            self.reconcile()?;
+            let probed = self.calls.is_empty() && self.probe_all()?;
+            // Run for at least 20 seconds, so that expired leases are revoked.
+            let long = self.queue.now_us() > begin_us + 20 * SECOND_US;
+            if long && probed && self.is_converged() && self.drain_streams()? {
+                return Ok(());
+            }
+            if self.queue.now_us() > until_us {
+                return Err(self.describe_stall());
+            }
+        }
+    }
+
+    /// Sends the current round of probes to every voter, repeating a round until all respond. Returns true once all rounds are complete.
+    fn probe_all(&mut self) -> Result<bool, String> {
+        let voters: Vec<u64> = self.members.1.iter().filter(|m| !m.is_learner).map(|m| m.id).collect();
+        let completed = [self.report.acknowledged, self.report.reads, self.report.renewed];
+        if let Some(wanted) = self.probes.wanted {
+            self.probes.round += usize::from(completed.iter().zip(wanted).all(|(n, wanted)| *n >= wanted));
+        }
+        // There may be no lease if the grants failed for lack of space.
+        let lease = self.history.newest().long_lease(MINUTE_S as i64);
+        let each = match self.probes.round {
+            0 => [0; 3],
+            1 => [1, 1, u64::from(lease.is_some())],
+            2 if self.disk_may_be_full() => {
+                self.probes.wanted = None;
+                return Ok(false);
+            }
+            2 => [1, 0, 0],
+            _ => return Ok(true),
+        };
+        self.probes.wanted = Some(std::array::from_fn(|n| completed[n] + each[n] * voters.len() as u64));
+        for id in voters {
+            let running = self.nodes.get(&id).is_some_and(|node| node.process.is_some());
+            if running {
+                self.probe(id, lease)?;
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether members may still consider their disks full. They recheck free space only at each tick and when a flush is due.
+    pub(super) fn disk_may_be_full(&self) -> bool {
+        let was_full = !self.liveness_phase || self.queue.now_us() < self.liveness_since_us + FULL_DISK_RECOVERY_US;
+        was_full && self.plan.faults.contains(&Fault::FullDisk)
+    }
+
+    fn probe(&mut self, id: u64, lease: Option<i64>) -> Result<(), String> {
+        if self.probes.round == 0 {
+            let op = crate::ops::Op::Grant { id: 0, ttl: PROBE_TTL_S };
+            return self.call(id, CallKind::Write(op.clone()), op.request());
+        }
+        // A put needs space, so it must succeed only if neither a quota nor an alarm can reject it.
+        if self.probes.round == 2 && self.plan.quota == 0 && !self.plan.corrupt {
+            // Use a unique value, so that this put is not mistaken for one that another member rejected.
+            let value = format!("{id:x} has room at {}", self.queue.now_us());
+            let request = pb::PutRequest { key: "probe".into(), value: value.into(), ..Default::default() };
+            let op = crate::ops::Op::Put(request);
+            return self.call(id, CallKind::Write(op.clone()), op.request());
+        }
+        // Use a delete as the write probe, because it goes through the raft log even while an alarm is active.
+        let request = pb::DeleteRangeRequest { key: "probe".into(), ..Default::default() };
+        let op = crate::ops::Op::Delete(request);
+        self.call(id, CallKind::Write(op.clone()), op.request())?;
+        let request = pb::RangeRequest { key: "probe".into(), ..Default::default() };
+        self.call(id, CallKind::Read { linearizable: true }, Request::Range(request))?;
+        match lease {
+            Some(lease) => {
+                let kind = CallKind::KeepAlive { id: lease, grant: self.history.newest().lease(lease) };
+                self.call(id, kind, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: lease }))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether no request is pending and every member has applied the whole history, so that no acknowledged write is lost.
+    fn is_converged(&self) -> bool {
+        let last = self.history.last_index();
+        let up = |id: u64| {
+            let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
+            process.is_some_and(|process| process.visible.index() == last)
+        };
+        self.calls.is_empty() && !self.members.1.is_empty() && self.members.1.iter().all(|m| up(m.id))
+    }
+
+    fn describe_stall(&self) -> String {
+        let state = |node: &super::node::Node| match &node.process {
+            None => format!("{:x} is down", node.id),
+            Some(process) => format!(
+                "{:x} is at {}, leader {:x}, {} inputs",
+                node.id,
+                process.visible.index(),
+                process.member.leader(),
+                process.inbox.len()
+            ),
+        };
+        let states: Vec<String> = self.nodes.values().map(state).collect();
+        let waiting: Vec<_> = self.calls.values().take(2).collect();
+        let members = &self.members;
+        format!(
+            "cluster did not converge: {states:?}; last entry {}; pending: {waiting:?}; members {members:?}",
+            self.history.last_index()
+        )
+    }
+
+    /// Delivers outstanding events to all watchers. Returns true if all watch streams are idle.
+    fn drain_streams(&mut self) -> Result<bool, String> {
+        let (now_us, model) = (self.queue.now_us(), self.history.newest().clone());
+        let mut quiet = true;
+        let ids: Vec<u64> = self.nodes.keys().copied().collect();
+        for id in ids {
+            self.read_history(id)?;
+            let authorize = self.watch_authorizer(id)?;
+            let Some(node) = self.nodes.get_mut(&id) else { continue };
+            let now_ms = node.clock_ms(now_us);
+            if let Some(streams) = &mut node.streams {
+                quiet &= streams.drain(&model, now_ms, &authorize).map_err(|e| format!("{id:x}: {e}"))?;
+            }
+            self.capture_prev(id);
+        }
+        Ok(quiet)
+    }
+
+    fn check_all(&mut self) -> Result<(), String> {
+        let model = self.history.newest().clone();
+        let old: Vec<_> = self.random_revisions(&model).into_iter().map(|at| (at, model.hash_kv(at))).collect();
+        let mut member_hashes = BTreeMap::new();
+        for node in self.nodes.values() {
+            let visible = self.visible(node.id)?;
+            let with_member_id = |e: String| format!("{:x}: {e}", node.id);
+            state::check(&visible, &mut self.history).map_err(with_member_id)?;
+            let hash = hashes::check(&visible, &self.history).map_err(with_member_id)?;
+            let compaction = visible.compaction_hashes().last().copied();
+            member_hashes.insert(node.id, corruption::MemberHashes { revision: visible.revision(), hash, compaction });
+            old.iter().try_for_each(|(at, hash)| hashes::check_at(&visible, *at, *hash)).map_err(with_member_id)?;
+            self.report.hashes += 1 + old.len() as u64;
+            if let Some(streams) = &node.streams {
+                streams.check_all_delivered(&model).map_err(with_member_id)?;
+            }
+        }
+        let nth = self.rng.below(member_hashes.len() as u64) as usize;
+        member_hashes.keys().try_for_each(|own| corruption::check(*own, &member_hashes, nth))?;
+        self.report.hash_comparisons += member_hashes.len() as u64 - 1;
+        self.check_leases()
+    }
+
+    /// Checks that every lease whose TTL has elapsed during the liveness phase has been revoked.
+    fn check_leases(&self) -> Result<(), String> {
+        // A member may start and become leader late in the liveness phase, which restarts all lease timers.
+        let quiet_us = self.leases_reset_us.max(self.liveness_since_us);
+        match self.lease_checker.overdue(quiet_us, self.queue.now_us()) {
+            Some(id) => Err(format!("lease {id} should have expired")),
+            None => Ok(()),
+        }
+    }
+
+    /// In some runs, extends the liveness phase until one-minute leases must have expired, and checks that they did.
+    fn wait_for_lease_expiry(&mut self) -> Result<(), String> {
+        if self.plan.ttl.1 != MINUTE_S || !self.rng.one_in(4) {
+            return Ok(());
+        }
+        let (until_us, expired) = (self.queue.now_us() + (MINUTE_S + 10) * SECOND_US, self.lease_checker.expired);
+        self.run_until(until_us)?;
+        self.report.lease_expiry_checks += self.lease_checker.expired - expired;
+        self.check_leases()
+    }
+
+    /// Returns a few random revisions after the last compaction, at which every member can compute HashKV.
+    fn random_revisions(&mut self, model: &Model) -> Vec<i64> {
+        let first = model.compacted.max(0) + 1;
+        let n = (model.revision - first).max(0) as u64;
+        (0..OLD_HASHES.min(n)).map(|_| first + self.rng.below(n) as i64).collect()
+    }
+}

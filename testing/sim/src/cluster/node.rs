@@ -1,0 +1,324 @@
+//! A simulated machine: a disk, a clock, and a process that runs the production member and WAL writer.
+//!
+//! ```text
+//! inbox ─► core: Member ──Effects──► (visible when the step ends) ─► network, WAL, clients, watch hub
+//!            ▲      ▲                        │ WAL tasks
+//!            │      └── Logged ◄── WAL writer ◄┘   (writes immediately, syncs after a delay)
+//!            └── Flushed ◄── flush thread
+//! ```
+//! A crash discards the effects of steps and syncs in progress. It can leave a backend job not started, interrupted at any disk operation, or durable but not yet reported to the member.
+
+use super::db_snapshots::DbSnapshotTransfer;
+use super::plan::Plan;
+use super::readers::PendingRead;
+use super::shadow_wal::ShadowWal;
+use crate::model::{MAX_LEARNERS, MIN_LEASE_TTL};
+use crate::ops::REQUEST_BYTES_MAX;
+use crate::rng::Rng;
+use crate::streams::Streams;
+use api::raft::Message;
+use disk::{SimDisk, SimOptions};
+use member::member::{InitialCluster, BootConfig, FlushDone, FlushJob, Tuning, Config, InitialMember, JobKind};
+use member::{Fatal, WalTask, WalWriter, WalSynced, Member, Output, Policy, Request, Principal};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use store::Applied;
+
+pub const TICK_MS: u64 = 100;
+pub const ELECTION_TICKS: u64 = 10;
+pub const CLUSTER_ID: u64 = 0xcdf8_18e1_94e3_a8c4;
+const COMPACTION_PAUSE_MS: u64 = 10;
+
+/// Identifies the recipient of a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Responder {
+    Client(u64),
+    /// Another member, which forwarded the request for its client.
+    Forwarded {
+        from: u64,
+        incarnation: u64,
+        id: u64,
+    },
+}
+
+/// An input to a member's core.
+#[derive(Debug)]
+pub enum Input {
+    Call(Responder, Principal, Request),
+    Raft(Message),
+    Unreachable(u64),
+    Snapshot { to: u64, arrived: bool },
+    Flushed(Box<FlushDone>),
+    Logged(WalSynced),
+    Versions(BTreeMap<u64, Option<String>>),
+}
+
+/// The outputs of one step of a member. They become visible only when the step ends.
+#[derive(Debug)]
+pub struct Effects {
+    pub messages: Vec<Message>,
+    pub tasks: Vec<WalTask>,
+    pub outputs: Vec<Output<Responder>>,
+}
+
+/// A running member.
+pub struct Process {
+    pub member: Member<Responder>,
+    pub wal: WalWriter,
+    pub inbox: VecDeque<Input>,
+    /// Whether a step is in progress.
+    pub busy: bool,
+    /// Tasks waiting for the WAL writer to become idle.
+    pub queued: Vec<WalTask>,
+    pub writing: bool,
+    pub job: Option<Box<FlushJob>>,
+    /// The kind of the backend job in progress.
+    pub job_kind: Option<JobKind>,
+    /// Database snapshots being streamed to clients.
+    pub db_snapshots: Vec<DbSnapshotTransfer>,
+    /// Reads in progress, by call ID.
+    pub pending_reads: BTreeMap<u64, PendingRead>,
+    /// The newest published state.
+    pub visible: Arc<Applied>,
+    /// Time of the core's next scheduled step.
+    pub wake_us: Option<u64>,
+    pub started_us: u64,
+}
+
+/// A simulated machine. Its disk and clock persist across restarts of the member process.
+pub struct Node {
+    pub id: u64,
+    pub disk: SimDisk,
+    initial_members: Vec<InitialMember>,
+    /// Clock drift relative to simulation time, in parts per million. Positive means fast.
+    pub drift_ppm: i64,
+    /// Wall-clock time of each process start.
+    started_ms: BTreeSet<u64>,
+    /// Sum of all jumps of this machine's clock.
+    pub jumped_ms: u64,
+    pub process: Option<Process>,
+    /// Incremented at each process start, so that events for an earlier process can be ignored.
+    pub incarnation: u64,
+    /// Time until which the process is paused.
+    pub paused_until_us: u64,
+    /// The slow-disk fault as (maximum extra sync latency, end time), in microseconds.
+    pub slow: (u64, u64),
+    /// Whether a disk fault has been injected and may trigger.
+    pub armed: bool,
+    /// A full-disk fault to inject when the next flush starts writing, as (free bytes, duration in microseconds).
+    pub pending_full_disk: Option<(u64, u64)>,
+    /// Whether corruption has been injected into this machine's files.
+    pub corrupted: bool,
+    pub shadow: ShadowWal,
+    /// Index of the latest raft snapshot that is durably recorded in the WAL.
+    pub snapshot_index: u64,
+    /// Index up to which applied entries are durable in the backend.
+    pub flushed_index: u64,
+    /// The value that `flushed_index` will have when the current job completes.
+    pub flushing_index: u64,
+    /// The consistent index that the latest process found in the backend at startup and relied on.
+    pub startup_index: u64,
+    /// Whether a killed process left a backend commit that it had not confirmed as durable.
+    pub unconfirmed_flush: bool,
+    pub streams: Option<Streams>,
+    /// Whether a database snapshot has been received but not yet installed.
+    pub install_pending: bool,
+    /// Kind and completion time of the last backend job.
+    pub last_job: Option<(JobKind, u64)>,
+}
+
+pub fn peer_url(id: u64) -> String {
+    format!("http://10.0.{}.{}:2380", id >> 8 & 0xff, id & 0xff)
+}
+
+pub fn initial_member(id: u64) -> InitialMember {
+    InitialMember { id, name: format!("m{id}"), peer_urls: vec![peer_url(id)] }
+}
+
+impl Node {
+    pub fn new(id: u64, initial_members: Vec<InitialMember>, rng: &mut Rng, plan: &Plan) -> Node {
+        let drift = plan.drift_ppm as i64;
+        Node {
+            id,
+            disk: SimDisk::new(SimOptions { seed: rng.next_u64(), capacity: u64::MAX }),
+            initial_members,
+            drift_ppm: rng.below(2 * plan.drift_ppm + 1) as i64 - drift,
+            started_ms: BTreeSet::new(),
+            jumped_ms: 0,
+            process: None,
+            incarnation: 0,
+            paused_until_us: 0,
+            slow: (0, 0),
+            armed: false,
+            pending_full_disk: None,
+            corrupted: false,
+            shadow: ShadowWal::default(),
+            snapshot_index: 0,
+            flushed_index: 0,
+            flushing_index: 0,
+            startup_index: 0,
+            unconfirmed_flush: false,
+            streams: None,
+            install_pending: false,
+            last_job: None,
+        }
+    }
+
+    /// Converts simulation time to this machine's clock, in milliseconds.
+    pub fn clock_ms(&self, now_us: u64) -> u64 {
+        let off = now_us as i64 / 1_000_000 * self.drift_ppm;
+        (now_us as i64 + off) as u64 / 1000 + self.jumped_ms
+    }
+
+    /// Returns the delay in microseconds until this machine's clock reaches `at_ms`, ignoring further drift.
+    pub fn delay_until_us(&self, at_ms: u64, now_us: u64) -> u64 {
+        at_ms.saturating_sub(self.clock_ms(now_us)) * 1000
+    }
+
+    /// Starts the member process from the current contents of the disk.
+    ///
+    /// # Errors
+    /// Returns the member's startup error.
+    pub fn boot(&mut self, now_us: u64, rng: &mut Rng, plan: &Plan) -> Result<Effects, Fatal> {
+        let mut config = self.boot_config(now_us, rng, plan);
+        // As in Go etcd, request IDs derive from the start time. Keep start times unique, or IDs would repeat.
+        while !self.started_ms.insert(config.wall_ms) {
+            config.wall_ms += 1;
+        }
+        let (mut member, wal, _warnings) = Member::boot(config)?;
+        let mut effects = effects(&mut member);
+        // Drop the intermediate states of WAL replay, because clients only see the state after startup.
+        effects.outputs.retain(|output| !matches!(output, Output::Published { .. }));
+        let visible = member.applied().clone();
+        self.incarnation += 1;
+        self.process = Some(Process {
+            member,
+            wal,
+            inbox: VecDeque::new(),
+            busy: false,
+            queued: Vec::new(),
+            writing: false,
+            job: None,
+            job_kind: None,
+            db_snapshots: Vec::new(),
+            pending_reads: BTreeMap::new(),
+            visible,
+            wake_us: None,
+            started_us: now_us,
+        });
+        Ok(effects)
+    }
+
+    /// Returns the leader known to this member, or 0 if there is none or the process is down.
+    pub fn leader(&self) -> u64 {
+        self.process.as_ref().map_or(0, |process| process.member.leader())
+    }
+
+    /// Returns the entries, term and vote that the process recovered from its WAL.
+    pub fn recovered_wal(&self) -> ShadowWal {
+        let Some(process) = &self.process else { return ShadowWal::default() };
+        let storage = process.member.raft().storage();
+        let (first, last) = (storage.first_index(), storage.last_index());
+        let state = process.member.raft().basic_status().hard_state;
+        ShadowWal::recovered(first - 1, storage.entries(first, last + 1, u64::MAX), (state.term, state.vote))
+    }
+
+    fn boot_config(&self, now_us: u64, rng: &mut Rng, plan: &Plan) -> BootConfig {
+        let now_ms = self.clock_ms(now_us);
+        let off_ms = if plan.wall_clock_skew_ms > 0 { rng.below(plan.wall_clock_skew_ms) } else { 0 };
+        BootConfig {
+            disk: self.disk.shared(),
+            data_dir: "/data".into(),
+            wal_dir: None,
+            wal: wal::WalOptions { segment_bytes: plan.segment_bytes, ..wal::WalOptions::default() },
+            store: store_options(plan),
+            member: self.member_config(rng, plan),
+            initial: Ok(InitialCluster { cluster_id: CLUSTER_ID, id: self.id, members: self.initial_members.clone() }),
+            force_new_cluster: None,
+            now_ms,
+            wall_ms: 1_700_000_000_000 + now_ms + off_ms - plan.wall_clock_skew_ms / 2,
+        }
+    }
+
+    fn member_config(&self, rng: &mut Rng, plan: &Plan) -> Config {
+        Config {
+            name: format!("m{:x}", self.id),
+            client_urls: vec![format!("http://10.0.0.{}:2379", self.id & 0xff)],
+            tick_ms: TICK_MS,
+            election_ticks: ELECTION_TICKS,
+            pre_vote: plan.pre_vote,
+            seed: rng.next_u64(),
+            snapshot_count: plan.snapshot_count,
+            catchup_entries: plan.catchup_entries,
+            release_entries: plan.release_entries,
+            release_delay_ms: plan.release_delay_ms,
+            max_snapshots: 2,
+            max_wals: 2,
+            max_request_bytes: REQUEST_BYTES_MAX,
+            max_txn_ops: 128,
+            quota_bytes: plan.quota,
+            auto_compaction: (plan.auto_compaction_ms > 0)
+                .then_some(Policy::Periodic { period_ms: plan.auto_compaction_ms }),
+            compaction_batch: plan.compaction_batch,
+            compaction_sleep_ms: COMPACTION_PAUSE_MS,
+            strict_reconfig_check: true,
+            lease_checkpoint_ms: plan.lease_checkpoint_ms,
+            tuning: Tuning { deletes_per_step: plan.keys_per_step, ..Tuning::default() },
+            flush_bytes: plan.flush_bytes,
+            flush_interval_ms: plan.flush_ms,
+            max_unwritten_bytes: plan.unflushed_bytes,
+        }
+    }
+}
+
+pub fn store_options(plan: &Plan) -> store::Options {
+    store::Options {
+        cache_bytes: 256 << 10,
+        page_size: Some(plan.page_size),
+        quota_bytes: plan.quota,
+        min_lease_ttl: MIN_LEASE_TTL,
+        max_learners: MAX_LEARNERS,
+        ..store::Options::default()
+    }
+}
+
+fn effects(member: &mut Member<Responder>) -> Effects {
+    let mut outputs = Vec::new();
+    member.take_outputs(&mut outputs);
+    Effects { messages: member.take_messages(), tasks: member.take_wal_tasks(), outputs }
+}
+
+impl Process {
+    /// Returns whether some committed entries are not yet in the published state.
+    pub fn has_unapplied(&self) -> bool {
+        self.member.raft().basic_status().hard_state.commit > self.visible.index()
+    }
+
+    /// Handles all queued inputs and runs the member until it needs further input.
+    ///
+    /// # Errors
+    /// Fails if the disk failed or the state is corrupt.
+    pub fn step(&mut self, now_ms: u64, active: BTreeMap<u64, u64>) -> Result<Effects, Fatal> {
+        self.member.set_active(active);
+        for input in std::mem::take(&mut self.inbox) {
+            self.handle_input(now_ms, input)?;
+        }
+        self.member.tick(now_ms);
+        self.member.step()?;
+        Ok(effects(&mut self.member))
+    }
+
+    fn handle_input(&mut self, now_ms: u64, input: Input) -> Result<(), Fatal> {
+        let member = &mut self.member;
+        match input {
+            Input::Call(responder, principal, request) => member.call_as(now_ms, responder, &principal, request),
+            Input::Raft(message) => member.receive(message),
+            Input::Unreachable(peer) => member.report_unreachable(peer),
+            Input::Snapshot { to, arrived } => member.report_snapshot(to, arrived),
+            Input::Flushed(done) => return member.on_flush_done(now_ms, *done),
+            Input::Logged(done) => member.on_wal_synced(done),
+            Input::Versions(versions) => member.peer_versions(&versions),
+        }
+        Ok(())
+    }
+}

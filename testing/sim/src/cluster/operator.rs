@@ -1,0 +1,164 @@
+//! A simulated operator that adds, promotes and removes members, and replaces permanently failed ones.
+
+use super::clients::CallKind;
+use super::node::Node;
+use super::world::{Event, World};
+use crate::streams::Streams;
+use api::pb::etcdserverpb as pb;
+use disk::Crash;
+use member::Request;
+
+/// Maximum size to which the operator grows a cluster.
+const MEMBERS_MAX: usize = 5;
+
+/// How long a removed member keeps running. The server waits one second and then drains its connections, which is
+/// longer than an election can take with a short `--election-timeout`.
+const EXIT_DELAY_US: u64 = 4_000_000;
+
+impl World {
+    /// Requests a random membership change and schedules the next one. Sometimes also starts or stops machines to match the membership.
+    pub(super) fn operate(&mut self) -> Result<(), String> {
+        if self.liveness_phase || !self.plan.reconfigure {
+            return Ok(());
+        }
+        let pause = 500_000 + self.rng.below(4_000_000);
+        self.queue.schedule(pause, Event::Operate);
+        if self.rng.one_in(2) {
+            self.reconcile()?;
+        }
+        let ids: Vec<u64> = self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let at = ids[self.rng.below(ids.len() as u64) as usize];
+        let members = &self.members.1;
+        let learner = members.iter().find(|m| m.is_learner).map(|m| m.id);
+        // A cluster that may shrink to one voter is kept small, so that it often does.
+        let members_max = if self.plan.shrink_to_one { 2 } else { MEMBERS_MAX };
+        let request = match (self.rng.below(3), learner) {
+            (0, Some(id)) => Request::MemberPromote(pb::MemberPromoteRequest { id }),
+            (0..=1, _) if members.len() < members_max => self.member_add_request(),
+            _ if members.len() > 2 || members.len() == 2 && self.plan.shrink_to_one => {
+                let target = &members[self.rng.below(members.len() as u64) as usize];
+                // Do not normally remove one of two voters. If the remaining voter crashes before it learns that the removal is committed, it needs the removed member's vote forever. This is inherent in the protocol and also affects Go etcd.
+                let voters = members.iter().filter(|m| !m.is_learner).count();
+                let voters_min = if self.plan.shrink_to_one { 1 } else { 2 };
+                if voters <= voters_min && !target.is_learner {
+                    return Ok(());
+                }
+                Request::MemberRemove(pb::MemberRemoveRequest { id: target.id })
+            }
+            _ => return Ok(()),
+        };
+        self.call(at, CallKind::Member, request)
+    }
+
+    /// Sends a MemberUpdate request to member `at`. Some requests deliberately use an unknown member ID or a peer URL that is taken.
+    pub(super) fn update_peer_url(&mut self, at: u64) -> Result<(), String> {
+        let members = &self.members.1;
+        let Some(member) = members.get(self.rng.below(members.len() as u64) as usize) else { return Ok(()) };
+        let taken = members.first().map(|m| m.peer_ur_ls.clone()).unwrap_or_default();
+        let id = if self.rng.one_in(8) { member.id ^ 2 } else { member.id };
+        let peer_ur_ls = if self.rng.one_in(4) { taken } else { vec![self.new_url()] };
+        self.call(at, CallKind::Member, Request::MemberUpdate(pb::MemberUpdateRequest { id, peer_ur_ls }))
+    }
+
+    /// Performs the next step of replacing a member with corrupted data, as described in docs/operations: remove it, then add a new member.
+    pub(super) fn replace(&mut self, id: u64) -> Result<(), String> {
+        let ids: Vec<u64> = self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
+        let is_member = self.members.1.iter().any(|m| m.id == id);
+        let wanted = self.plan.members as usize;
+        if is_member || self.members.1.len() < wanted {
+            self.queue.schedule(2_000_000, Event::Replace(id));
+        } else {
+            self.report.replaced += 1;
+            return self.reconcile();
+        }
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let at = ids[self.rng.below(ids.len() as u64) as usize];
+        if is_member {
+            return self.call(at, CallKind::Member, Request::MemberRemove(pb::MemberRemoveRequest { id }));
+        }
+        self.reconcile()?;
+        // The chosen member was itself removed and has just been stopped. The next attempt picks another.
+        if self.visible(at).is_err() {
+            return Ok(());
+        }
+        let mut request = self.member_add_request();
+        if let Request::MemberAdd(r) = &mut request {
+            r.is_learner = false;
+        }
+        self.call(at, CallKind::Member, request)
+    }
+
+    fn member_add_request(&mut self) -> Request {
+        let peer_ur_ls = vec![self.new_url()];
+        Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls, is_learner: self.rng.one_in(2) })
+    }
+
+    fn new_url(&self) -> String {
+        let n = self.next_call;
+        format!("http://10.1.{}.{}:2380", n >> 8 & 0xff, n & 0xff)
+    }
+
+    /// Creates a machine for a newly added member and schedules its start.
+    pub(super) fn add_node(&mut self, id: u64) -> Result<(), String> {
+        if self.nodes.contains_key(&id) || self.retired.contains(&id) {
+            return Ok(());
+        }
+        self.report.joined += 1;
+        self.log_event(|| format!("{id:x}: joins"));
+        let node = Node::new(id, Vec::new(), &mut self.rng, &self.plan);
+        node.disk.crash_now();
+        self.nodes.insert(id, node);
+        let delay = self.rng.below(2_000_000);
+        self.queue.schedule(delay, Event::Restart(id, Crash::Keep));
+        Ok(())
+    }
+
+    /// Starts machines for added members and shuts down those of removed members.
+    pub(super) fn reconcile(&mut self) -> Result<(), String> {
+        let members: Vec<u64> = self.members.1.iter().map(|m| m.id).collect();
+        if members.is_empty() {
+            return Ok(());
+        }
+        let is_removed = |id: &u64| !members.contains(id) && !self.exiting.contains(id);
+        let removed: Vec<u64> = self.nodes.keys().copied().filter(is_removed).collect();
+        // A new member is listed even before it learns of its own addition, so any unlisted member has been removed.
+        removed.into_iter().for_each(|id| self.retire(id));
+        members.into_iter().try_for_each(|id| self.add_node(id))
+    }
+
+    /// Moves the watch clients of a removed member to other members, if the plan lets watchers move.
+    fn reassign_watchers(&mut self, from: u64, streams: Option<Streams>) {
+        let runs = |node: &&Node| node.process.is_some() && node.streams.is_some();
+        let others: Vec<u64> = self.nodes.values().filter(runs).map(|node| node.id).collect();
+        let Some(mut streams) = streams.filter(|_| self.plan.move_watchers && !others.is_empty()) else { return };
+        while let Some(client) = streams.detach_client(&mut self.rng) {
+            let to = others[self.rng.below(others.len() as u64) as usize];
+            self.attach_client(from, to, client);
+        }
+    }
+
+    /// A member has applied its own removal. As in the server, it keeps serving clients and peers until it exits.
+    pub(super) fn begin_exit(&mut self, id: u64) {
+        if self.exiting.insert(id) {
+            let voters = self.members.1.iter().filter(|m| !m.is_learner).count();
+            self.report.leaders_removed_from_pairs += u64::from(voters == 1 && self.nodes[&id].leader() == id);
+            self.queue.schedule(EXIT_DELAY_US, Event::Exit(id));
+        }
+    }
+
+    /// Permanently shuts down the machine of a removed member.
+    pub(super) fn retire(&mut self, id: u64) {
+        if let Some(mut node) = self.nodes.remove(&id) {
+            self.reassign_watchers(id, node.streams.take());
+            self.log_event(|| format!("{id:x}: is retired"));
+            self.retired.insert(id);
+            self.calls.retain(|_, pending| pending.node != id);
+            self.report.retired += 1;
+        }
+    }
+}

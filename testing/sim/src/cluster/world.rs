@@ -1,0 +1,901 @@
+//! The cluster simulation's event loop, which runs member steps, disk syncs and message delivery.
+
+use super::checks::leases::LeaseChecker;
+use super::checks::{index, raft::RaftChecker, read_index::Confirmations, state, writes::is_ambiguous};
+use super::clients::PendingCall;
+use super::history::History;
+use super::net::Net;
+use super::node::{Effects, Input, Node, Responder, initial_member, peer_url};
+use super::plan::Plan;
+use super::queue::Queue;
+use super::liveness::Probes;
+use super::{Report, Trace};
+use crate::rng::Rng;
+use crate::streams::{Client, Authorization, Streams};
+use crate::verify::Outcome;
+use api::pb::etcdserverpb as pb;
+use api::raft::{Message, MessageType};
+use disk::{Crash, OpenOptions};
+use member::member::{FlushDone, JobKind, db_snapshot_name};
+use member::{Fatal, WalTask, Output, Request, Principal, access};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use store::Applied;
+
+/// A scheduled event. Events for a process start with its member ID and incarnation, and are ignored if that process has exited.
+#[derive(Debug)]
+pub enum Event {
+    /// The member's core runs a step to handle its inputs.
+    Wake(u64, u64),
+    /// A step ends, and its effects become visible.
+    StepDone(u64, u64, Box<Effects>),
+    /// The WAL writer completes a sync.
+    Synced(u64, u64),
+    /// The flush thread runs its pending backend job.
+    Flush(u64, u64),
+    /// A backend job completes, and the member is notified.
+    FlushDone(u64, u64, Box<FlushDone>),
+    /// The next chunk of a database snapshot is sent to a client.
+    DbSnapshotChunk(u64, u64),
+    /// A delayed read completes. The third field is the call ID.
+    Read(u64, u64, u64),
+    Arrive(u64, Box<Packet>),
+    /// A machine boots. The `Crash` mode determines which unsynced data was lost.
+    Restart(u64, Crash),
+    /// The watch hub or one of its clients performs a random action.
+    Watch(u64, u64),
+    /// A member retries forwarding a request to the leader. The fields are the call ID and the attempt number.
+    RetryForward(u64, u64),
+    ForwardTimeout(u64),
+    /// A client sends a random request.
+    ClientRequest,
+    /// The operator takes the next step in replacing a corrupted member.
+    Replace(u64),
+    /// The process of a removed member exits.
+    Exit(u64),
+    /// The operator requests a membership change.
+    Operate,
+    /// A random fault is injected.
+    Fault,
+    RestoreLinks,
+    /// A full-disk fault ends.
+    FreeDiskSpace(u64),
+}
+
+/// A message in flight to a member.
+#[derive(Debug)]
+pub enum Packet {
+    /// A raft message and its send time, which determines whether a broken stream drops it.
+    Raft(Message, u64),
+    /// A raft snapshot message and the contents of its database snapshot.
+    DbSnapshot(Message, Vec<u8>),
+    /// A forwarded request that only the leader can serve.
+    Request(Responder, Request),
+    Response {
+        incarnation: u64,
+        id: u64,
+        result: Outcome,
+    },
+    /// A notification from the member's own transport, for the given incarnation (0 for any).
+    Local(u64, Input),
+}
+
+/// Total timeout for forwarding a request to the leader. This and the next two constants mirror `crates/server/src/runtime/forward.rs`.
+const FORWARD_TIMEOUT_US: u64 = 7_000_000;
+const ATTEMPT_TIMEOUT_US: u64 = 2_000_000;
+const RETRY_BACKOFF_US: u64 = 50_000;
+
+/// Upper bound on the duration of a member's step, including the wait before it starts.
+pub(super) const MAX_STEP_US: u64 = 50_000;
+
+/// Mixed into cluster seeds, so that they yield different random numbers than single-member seeds.
+pub(super) const SALT: u64 = 0x636c_7573_7465_7273;
+
+/// Maximum number of inputs queued for a member's core. Further raft messages are dropped.
+const INBOX_MAX: usize = 4096;
+
+/// Maximum number of events in a run, about 50 times the typical count. Without it, an endless message exchange over duplicating links would hang the simulator instead of being reported.
+const EVENTS_MAX: u64 = 3_000_000;
+
+pub struct World {
+    pub(super) rng: Rng,
+    pub(super) plan: Plan,
+    pub(super) queue: Queue<Event>,
+    pub(super) net: Net,
+    pub(super) nodes: BTreeMap<u64, Node>,
+    /// Members that have been removed and shut down.
+    pub(super) retired: BTreeSet<u64>,
+    /// Members that have applied their own removal. They run until their [`Event::Exit`].
+    pub(super) exiting: BTreeSet<u64>,
+    /// The highest published index and the member list at that index.
+    pub(super) members: (u64, Vec<pb::Member>),
+    pub(super) history: History,
+    pub(super) raft_checker: RaftChecker,
+    pub(super) confirmations: Confirmations,
+    /// Time of the last leader election or member start, either of which may have restarted lease timers.
+    pub(super) leases_reset_us: u64,
+    pub(super) lease_checker: LeaseChecker,
+    pub(super) calls: BTreeMap<u64, PendingCall>,
+    pub(super) next_call: u64,
+    /// Highest log index that any client has observed.
+    pub(super) observed_index: u64,
+    pub(super) probes: Probes,
+    /// Whether the liveness phase has begun, in which no faults are injected.
+    pub(super) liveness_phase: bool,
+    pub(super) liveness_since_us: u64,
+    pub(super) report: Report,
+    pub(super) trace: Trace,
+}
+
+impl World {
+    pub fn new(seed: u64, trace: Trace, configure: impl FnOnce(&mut Plan)) -> World {
+        let mut rng = Rng::new(seed ^ SALT);
+        let mut plan = Plan::random(&mut rng);
+        configure(&mut plan);
+        let net = Net::new(&plan);
+        let clocks = LeaseChecker::new(plan.drift_ppm);
+        let mut world = World {
+            rng,
+            plan,
+            queue: Queue::default(),
+            net,
+            nodes: BTreeMap::new(),
+            retired: BTreeSet::new(),
+            exiting: BTreeSet::new(),
+            members: (0, Vec::new()),
+            history: History::default(),
+            raft_checker: RaftChecker::default(),
+            confirmations: Confirmations::default(),
+            leases_reset_us: 0,
+            lease_checker: clocks,
+            calls: BTreeMap::new(),
+            next_call: 1,
+            observed_index: 0,
+            probes: Probes::default(),
+            liveness_phase: false,
+            liveness_since_us: 0,
+            report: Report::default(),
+            trace,
+        };
+        world.bootstrap();
+        world
+    }
+
+    /// Creates the initial members and schedules their staggered starts.
+    fn bootstrap(&mut self) {
+        let plan = self.plan.clone();
+        self.log_event(|| format!("{plan:?}"));
+        // Use large, unordered IDs like real ones. Peer URLs derive from the IDs and must be unique, because a member with a duplicate URL would be rejected (found by seed 9545).
+        let mut urls = BTreeSet::new();
+        let ids = std::iter::repeat_with(|| self.rng.next_u64() | 1).filter(|id| urls.insert(peer_url(*id)));
+        let ids: Vec<u64> = ids.take(plan.members as usize).collect();
+        let initial_members: Vec<_> = ids.iter().map(|id| initial_member(*id)).collect();
+        if let [a, b, ..] = ids[..]
+            && plan.slow_link > 1
+        {
+            self.net.slow_down(a, b);
+        }
+        for id in ids {
+            let node = Node::new(id, initial_members.clone(), &mut self.rng, &plan);
+            node.disk.crash_now();
+            self.nodes.insert(id, node);
+            let delay = self.rng.below(500_000);
+            self.queue.schedule(delay, Event::Restart(id, Crash::Keep));
+        }
+        self.queue.schedule(2_000_000, Event::ClientRequest);
+        self.queue.schedule(3_000_000, Event::Fault);
+        self.queue.schedule(4_000_000, Event::Operate);
+    }
+
+    pub(super) fn log_event(&mut self, message: impl FnOnce() -> String) {
+        self.trace.log(self.queue.now_us(), message);
+    }
+
+    /// Handles all events due by `until_us`.
+    pub(super) fn run_until(&mut self, until_us: u64) -> Result<(), String> {
+        while let Some(event) = self.queue.pop_until(until_us) {
+            self.report.events += 1;
+            if self.report.events > EVENTS_MAX {
+                return Err(format!("possible livelock: exceeded {EVENTS_MAX} events; the next is {event:?}"));
+            }
+            self.handle_event(event)?;
+        }
+        Ok(())
+    }
+
+    fn handle_event(&mut self, event: Event) -> Result<(), String> {
+        let now_us = self.queue.now_us();
+        match event {
+            Event::Wake(id, incarnation) if self.is_running(id, incarnation) => self.wake(id),
+            Event::StepDone(id, incarnation, effects) if self.is_running(id, incarnation) => self.finish_step(id, *effects),
+            Event::Synced(id, incarnation) if self.is_running(id, incarnation) => self.sync_wal(id),
+            Event::Flush(id, incarnation) if self.is_running(id, incarnation) => self.run_flush(id),
+            Event::FlushDone(id, incarnation, done) if self.is_running(id, incarnation) => {
+                match done.is_disk_full() {
+                    true => self.job_refused(id),
+                    false => self.job_done(id),
+                }
+                self.enqueue(id, Input::Flushed(done));
+                Ok(())
+            }
+            Event::DbSnapshotChunk(id, incarnation) if self.is_running(id, incarnation) => self.send_chunk(id),
+            Event::Read(id, incarnation, call) if self.is_running(id, incarnation) => self.finish_read(id, call),
+            Event::Watch(id, incarnation) if self.is_running(id, incarnation) => self.watch(id),
+            Event::Wake(..)
+            | Event::StepDone(..)
+            | Event::Synced(..)
+            | Event::Flush(..)
+            | Event::FlushDone(..)
+            | Event::DbSnapshotChunk(..)
+            | Event::Read(..)
+            | Event::Watch(..) => Ok(()),
+            Event::Arrive(id, packet) => self.arrive(id, *packet),
+            Event::Restart(id, crash) => self.restart(id, crash),
+            Event::ClientRequest if self.liveness_phase => Ok(()),
+            Event::ClientRequest => {
+                let pause = self.rng.below(2 * self.plan.request_every_us);
+                self.queue.schedule(pause, Event::ClientRequest);
+                self.send_request()
+            }
+            Event::RetryForward(call, attempt) => {
+                self.try_forward(call, attempt);
+                Ok(())
+            }
+            Event::ForwardTimeout(call) => self.on_forward_timeout(call),
+            Event::Exit(id) => {
+                self.retire(id);
+                Ok(())
+            }
+            Event::Operate => self.operate(),
+            Event::Replace(id) => self.replace(id),
+            Event::Fault => self.inject_fault(),
+            Event::FreeDiskSpace(id) => {
+                if let Some(node) = self.nodes.get(&id) {
+                    node.disk.inject(disk::Fault::Full(u64::MAX));
+                }
+                Ok(())
+            }
+            Event::RestoreLinks => {
+                self.net.restore_links(now_us);
+                self.log_event(|| "partitioned links restored".into());
+                Ok(())
+            }
+        }
+    }
+
+    pub(super) fn is_running(&self, id: u64, incarnation: u64) -> bool {
+        self.nodes.get(&id).is_some_and(|node| node.incarnation == incarnation && node.process.is_some())
+    }
+
+    pub(super) fn visible(&self, id: u64) -> Result<Arc<Applied>, String> {
+        let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
+        process.map(|process| process.visible.clone()).ok_or(format!("{id:x} is not running"))
+    }
+
+    /// Queues an input for the member and wakes its core. Does nothing if the member is down.
+    pub(super) fn enqueue(&mut self, id: u64, input: Input) {
+        let now_us = self.queue.now_us();
+        let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
+        process.inbox.push_back(input);
+        self.schedule_wake(id, now_us);
+    }
+
+    /// Schedules a step of the member's core at `at_us`, unless it is busy or an earlier step is scheduled.
+    pub(super) fn schedule_wake(&mut self, id: u64, at_us: u64) {
+        let now_us = self.queue.now_us();
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let (incarnation, at_us) = (node.incarnation, at_us.max(node.paused_until_us));
+        let Some(process) = &mut node.process else { return };
+        if !process.busy && process.wake_us.is_none_or(|planned| planned > at_us) {
+            process.wake_us = Some(at_us);
+            self.queue.schedule(at_us - now_us, Event::Wake(id, incarnation));
+        }
+    }
+
+    fn wake(&mut self, id: u64) -> Result<(), String> {
+        let now_us = self.queue.now_us();
+        let active = self.active_peers(id);
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        let (now_ms, incarnation, paused_us) = (node.clock_ms(now_us), node.incarnation, node.paused_until_us);
+        let crashed = node.disk.crashed();
+        let process = node.process.as_mut().expect("the member is running");
+        if process.busy || process.wake_us != Some(now_us) {
+            return Ok(());
+        }
+        process.wake_us = None;
+        if paused_us > now_us {
+            self.schedule_wake(id, paused_us);
+            return Ok(());
+        }
+        if crashed {
+            return self.on_fatal_error(id, &Fatal::new("simulated power loss"));
+        }
+        match process.step(now_ms, active) {
+            Ok(effects) => {
+                process.busy = true;
+                self.report.partial_applies += u64::from(process.member.is_mid_apply());
+                let cost = if self.rng.one_in(50) { self.rng.below(30_000) } else { self.rng.below(100) };
+                self.queue.schedule(cost, Event::StepDone(id, incarnation, Box::new(effects)));
+                Ok(())
+            }
+            Err(e) => self.on_fatal_error(id, &e),
+        }
+    }
+
+    /// Returns the time since which the member has been connected to each peer, on the member's clock.
+    fn active_peers(&self, id: u64) -> BTreeMap<u64, u64> {
+        let own = &self.nodes[&id];
+        let started = |node: &Node| node.process.as_ref().map(|process| process.started_us);
+        let since = |peer: &Node| {
+            let connected = self.net.connected_since_us(id, peer.id)?;
+            Some(connected.max(started(peer)?).max(started(own)?))
+        };
+        let peers = self.nodes.values().filter(|peer| peer.id != id);
+        peers.filter_map(|peer| Some((peer.id, own.clock_ms(since(peer)?)))).collect()
+    }
+
+    /// Checks the effects of a completed step and makes them visible.
+    pub(super) fn finish_step(&mut self, id: u64, effects: Effects) -> Result<(), String> {
+        let now_us = self.queue.now_us();
+        let incarnation = self.nodes[&id].incarnation;
+        let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("the member is running");
+        process.busy = false;
+        process.queued.extend(effects.tasks);
+        let term = process.member.raft().basic_status().hard_state.term;
+        self.raft_checker.check_state(id, process.member.raft(), process.member.applied().index())?;
+        let leaders = self.raft_checker.leaders();
+        for message in effects.messages {
+            self.raft_checker.check_sent(&message, term, &self.nodes[&id].shadow)?;
+            self.confirmations.sent(&message, now_us);
+            let own = || self.calls.values().filter(|pending| pending.node == id);
+            let is_requested = |lease| own().any(|pending| matches!(pending.request, Request::LeaseRevoke(r) if r.id == lease));
+            self.report.revocations_forwarded += self.lease_checker.check_sent(&message, is_requested)?;
+            self.send(message);
+        }
+        if self.raft_checker.leaders() > leaders {
+            self.leases_reset_us = now_us;
+            self.note_election(id);
+            self.log_event(|| format!("{id:x}: became leader at term {term}"));
+        }
+        self.write_wal(id)?;
+        for output in effects.outputs {
+            if self.is_running(id, incarnation) {
+                self.deliver(id, output)?;
+            }
+        }
+        if !self.is_running(id, incarnation) {
+            return Ok(());
+        }
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        let process = node.process.as_ref().expect("the member is running");
+        if let Some(streams) = &mut node.streams {
+            streams.resync(&process.visible);
+        }
+        let next_us = match process.inbox.is_empty() {
+            true => now_us + node.delay_until_us(process.member.next_tick_ms(), now_us),
+            false => now_us,
+        };
+        self.schedule_wake(id, next_us);
+        Ok(())
+    }
+
+    fn note_election(&mut self, id: u64) {
+        let (now_us, lease_us) = (self.queue.now_us(), self.plan.ttl.0 * 1_000_000);
+        let is_paused_leader =
+            |node: &&Node| node.id != id && node.leader() == node.id && node.paused_until_us > now_us + lease_us;
+        self.report.deposed_while_paused += self.nodes.values().filter(is_paused_leader).count() as u64;
+        let raft = self.nodes[&id].process.as_ref().expect("the new leader is running").member.raft();
+        // Ignore the last entry, which the new leader has just appended.
+        self.report.elected_with_uncommitted += u64::from(raft.basic_status().hard_state.commit + 1 < raft.last_index());
+    }
+
+    fn send(&mut self, message: Message) {
+        let (now_us, link) = (self.queue.now_us(), (message.from, message.to));
+        if !self.nodes.contains_key(&message.to) {
+            return;
+        }
+        let Message { index, log_term, commit, ref entries, .. } = message;
+        let fields = [message.kind as u64, link.0, link.1, message.term, index, log_term, commit, entries.len() as u64];
+        self.trace.mix(&fields);
+        // Proposals are sent on a stream, which never duplicates messages.
+        let once = message.kind == MessageType::MsgProp;
+        let arrivals = self.net.transmit(&mut self.rng, now_us, link, once);
+        if arrivals.is_empty() && self.rng.one_in(2) {
+            self.schedule_arrival(1000, link.0, Packet::Local(0, Input::Unreachable(link.1)));
+        }
+        for at_us in arrivals {
+            self.report.messages += 1;
+            self.schedule_arrival(at_us - now_us, link.1, Packet::Raft(message.clone(), now_us));
+        }
+        if !self.liveness_phase && self.plan.misdelivered > 0 && self.rng.below(1000) < self.plan.misdelivered {
+            self.misdeliver(message);
+        }
+    }
+
+    /// Also delivers the message to a third member, as if that member had taken over the recipient's address.
+    fn misdeliver(&mut self, message: Message) {
+        if let Some(other) = self.nodes.keys().copied().find(|id| ![message.from, message.to].contains(id)) {
+            self.report.misdelivered += 1;
+            self.schedule_arrival(self.plan.delay_us.0, other, Packet::Raft(message, self.queue.now_us()));
+        }
+    }
+
+    /// Schedules `packet` to arrive at member `to` after `delay_us`.
+    fn schedule_arrival(&mut self, delay_us: u64, to: u64, packet: Packet) {
+        self.queue.schedule(delay_us, Event::Arrive(to, Box::new(packet)));
+    }
+
+    fn arrive(&mut self, id: u64, packet: Packet) -> Result<(), String> {
+        let Some(node) = self.nodes.get(&id) else { return Ok(()) };
+        let Some(process) = &node.process else {
+            return self.undeliverable(id, packet);
+        };
+        match packet {
+            Packet::Raft(ref message, sent_us) if self.net.is_lost((message.from, id), sent_us) => {}
+            Packet::Raft(..) if process.inbox.len() >= INBOX_MAX => {}
+            Packet::Raft(message, _) => self.enqueue(id, Input::Raft(message)),
+            // The forwarding member has already authorized the client.
+            Packet::Request(responder, request) => self.enqueue(id, Input::Call(responder, Principal::Member, request)),
+            Packet::Local(incarnation, input) if incarnation == 0 || incarnation == node.incarnation => self.enqueue(id, input),
+            // The recipient is no longer the leader or gave no definite result, so retry.
+            Packet::Response { incarnation, id: call, result: Err(e) } if incarnation == node.incarnation && is_ambiguous(&e) => {
+                let attempt = self.calls.get(&call).map_or(0, |pending| pending.attempt);
+                self.queue.schedule(RETRY_BACKOFF_US, Event::RetryForward(call, attempt));
+            }
+            Packet::Response { incarnation, id: call, result } if incarnation == node.incarnation && self.calls.contains_key(&call) => {
+                let result = self.recheck_forwarded(id, call, result)?;
+                return self.on_response(id, call, result);
+            }
+            Packet::Local(..) | Packet::Response { .. } => {}
+            Packet::DbSnapshot(message, db_snapshot) => return self.receive_db_snapshot(id, message, &db_snapshot),
+        }
+        Ok(())
+    }
+
+    /// Handles a packet for a member that is down, possibly notifying the sender.
+    fn undeliverable(&mut self, id: u64, packet: Packet) -> Result<(), String> {
+        match packet {
+            Packet::Raft(message, _) if self.rng.one_in(2) => {
+                self.schedule_arrival(1000, message.from, Packet::Local(0, Input::Unreachable(id)));
+            }
+            Packet::DbSnapshot(message, _) => self.report_snapshot_status(&message, false),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Saves a received database snapshot next to the current database, then passes the message to raft, as the production transport does.
+    fn receive_db_snapshot(&mut self, id: u64, message: Message, db_snapshot: &[u8]) -> Result<(), String> {
+        let index = message.snapshot.as_ref().map_or(0, |s| s.metadata.index);
+        let disk = self.nodes[&id].disk.shared();
+        let dir = Path::new("/data/member/snap");
+        let store = || {
+            let file = disk.open(&dir.join(db_snapshot_name(index)), OpenOptions::create())?;
+            file.set_len(0)?;
+            file.write_at(db_snapshot, 0)?;
+            // Mirrors the sync in the `rpc` crate's transport, which the simulator does not run.
+            if !failpoint::mutant!("imageSyncSkipped") {
+                file.sync_all()?;
+            }
+            disk.sync_dir(dir)
+        };
+        let stored = store();
+        self.log_event(|| format!("{id:x}: received database snapshot at index {index}: {stored:?}"));
+        self.report_snapshot_status(&message, stored.is_ok());
+        if stored.is_ok() {
+            self.report.db_snapshots += 1;
+            let before = std::mem::replace(&mut self.nodes.get_mut(&id).expect("the node exists").install_pending, true);
+            self.report.overlapping_db_snapshots += u64::from(before);
+            self.enqueue(id, Input::Raft(message));
+        }
+        Ok(())
+    }
+
+    fn report_snapshot_status(&mut self, message: &Message, arrived: bool) {
+        let (from, to) = (message.from, message.to);
+        let delay = 1 + self.rng.below(5000);
+        self.schedule_arrival(delay, from, Packet::Local(0, Input::Snapshot { to, arrived }));
+    }
+
+    // ---- WAL writer and flush thread ----
+
+    /// Passes the queued tasks to the WAL writer if it is idle, and schedules the sync.
+    fn write_wal(&mut self, id: u64) -> Result<(), String> {
+        let now_us = self.queue.now_us();
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        let incarnation = node.incarnation;
+        let process = node.process.as_mut().expect("the member is running");
+        if process.writing || process.queued.is_empty() {
+            return Ok(());
+        }
+        for task in std::mem::take(&mut process.queued) {
+            let syncs = matches!(task, WalTask::SyncAll);
+            node.shadow.record(&task);
+            if let Err(e) = process.wal.execute(task) {
+                return self.on_fatal_error(id, &e);
+            }
+            if syncs {
+                node.shadow.sync();
+            }
+        }
+        process.writing = true;
+        let (synced, last) = (node.shadow.synced(), node.shadow.last());
+        self.trace.log(now_us, || format!("{id:x}: WAL written up to {last}, durable up to {synced}"));
+        let (low, high) = self.plan.sync_us;
+        let cost = low + self.rng.below(high - low + 1);
+        let delay = self.disk_delay(id);
+        self.report.slow_syncs += u64::from(delay > 0);
+        self.queue.schedule(cost + delay, Event::Synced(id, incarnation));
+        Ok(())
+    }
+
+    /// Returns a random extra latency in microseconds if the member's disk is currently slow, and 0 otherwise.
+    fn disk_delay(&mut self, id: u64) -> u64 {
+        let (most, until_us) = self.nodes[&id].slow;
+        if until_us > self.queue.now_us() { self.rng.below(most) } else { 0 }
+    }
+
+    fn sync_wal(&mut self, id: u64) -> Result<(), String> {
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        let process = node.process.as_mut().expect("the member is running");
+        process.writing = false;
+        match process.wal.sync() {
+            Ok(done) => {
+                node.shadow.sync();
+                let received = done.received_snapshot.as_ref().map(|metadata| metadata.index);
+                node.snapshot_index = node.snapshot_index.max(done.recorded_snapshot.max(received).unwrap_or(0));
+                let last = node.shadow.last();
+                self.trace.log(self.queue.now_us(), || format!("{id:x}: WAL durable up to {last}"));
+                self.enqueue(id, Input::Logged(done));
+                self.write_wal(id)
+            }
+            Err(e) => self.on_fatal_error(id, &e),
+        }
+    }
+
+    fn run_flush(&mut self, id: u64) -> Result<(), String> {
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        let incarnation = node.incarnation;
+        let Some(job) = node.process.as_mut().and_then(|process| process.job.take()) else { return Ok(()) };
+        if let Some((left, duration_us)) = node.pending_full_disk.take() {
+            self.fill_disk(id, left, duration_us);
+        }
+        match job.run(&|_| ()) {
+            Ok(done) => {
+                let (cost, delay) = (self.rng.below(50_000), self.disk_delay(id));
+                self.report.flushes += 1;
+                self.report.slow_jobs += u64::from(delay > 0);
+                self.queue.schedule(cost + delay, Event::FlushDone(id, incarnation, Box::new(done)));
+                Ok(())
+            }
+            Err(e) => self.on_fatal_error(id, &e),
+        }
+    }
+
+    // ---- Handling of member outputs ----
+
+    fn deliver(&mut self, id: u64, output: Output<Responder>) -> Result<(), String> {
+        match output {
+            Output::Reply { responder: Responder::Client(call), result } => self.on_response(id, call, result),
+            Output::Reply { responder: Responder::Forwarded { from, incarnation, id: call }, result } => {
+                self.send_once(id, from, Packet::Response { incarnation, id: call, result });
+                Ok(())
+            }
+            Output::Read { responder: Responder::Client(call), principal, request } => self.begin_read(id, call, &principal, &request),
+            Output::Read { .. } => Err("a read was forwarded".into()),
+            Output::Published { applied, changes } => {
+                self.publish(id, &applied)?;
+                if let Some(streams) = &mut self.nodes.get_mut(&id).expect("the member is running").streams {
+                    streams.publish(&applied, changes);
+                }
+                Ok(())
+            }
+            Output::Replaced { applied } => {
+                let node = &self.nodes[&id];
+                let before = node.process.as_ref().expect("the member is running").visible.auth().revision();
+                self.report.installs_changing_auth += u64::from(before != applied.auth().revision());
+                self.report.installs_with_watchers += u64::from(node.streams.as_ref().is_some_and(|s| s.watchers() > 0));
+                self.publish(id, &applied)?;
+                if let Some(streams) = &mut self.nodes.get_mut(&id).expect("the member is running").streams {
+                    streams.on_state_replaced(&applied);
+                }
+                Ok(())
+            }
+            Output::Flush(job) => self.begin_flush(id, job),
+            Output::SendSnapshot { message, applied } => self.send_db_snapshot(&message, &applied),
+            Output::FetchVersions => {
+                self.fetch_peer_versions(id);
+                Ok(())
+            }
+            Output::Forward { responder: Responder::Client(call), .. } => self.forward(id, call),
+            Output::Forward { responder: Responder::Forwarded { from, incarnation, id: call }, .. } => {
+                self.send_once(id, from, Packet::Response { incarnation, id: call, result: Err(api::Error::NotLeader) });
+                Ok(())
+            }
+            Output::Removed => {
+                self.log_event(|| format!("{id:x}: was removed"));
+                self.begin_exit(id);
+                Ok(())
+            }
+            Output::Note(text) | Output::RaftLog(raft::LogLine { text, .. }) => {
+                self.log_event(|| format!("{id:x}: {text}"));
+                Ok(())
+            }
+            Output::Snapshot { responder: Responder::Client(call) } => self.begin_db_snapshot(id, call),
+            Output::Snapshot { .. } => Err("a snapshot was forwarded".into()),
+            Output::Serving | Output::MembersChanged | Output::Tokens(_) => Ok(()),
+        }
+    }
+
+    /// Makes a member's new state visible and checks it against the model.
+    pub(super) fn publish(&mut self, id: u64, applied: &Arc<Applied>) -> Result<(), String> {
+        let now_us = self.queue.now_us();
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        let process = node.process.as_mut().expect("the member is running");
+        let first = process.visible.index() + 1;
+        index::check_order(first - 1, applied.index()).map_err(|e| format!("{id:x}: {e}"))?;
+        process.visible = applied.clone();
+        self.record_applied(id, first)?;
+        self.report.states += 1;
+        if let Err(e) = state::check(applied, &mut self.history) {
+            return self.on_state_error(id, e);
+        }
+        if applied.index() > self.members.0 {
+            self.members = (applied.index(), applied.members());
+        }
+        let (index, revision) = (applied.index(), applied.revision());
+        self.trace.mix(&[now_us, id, index, revision as u64]);
+        self.log_event(|| format!("{id:x}: is at entry {index}, revision {revision}"));
+        Ok(())
+    }
+
+    /// Handles a failed state check: crashes the member if an injected disk fault caused the failure, and fails the run otherwise.
+    pub(super) fn on_state_error(&mut self, id: u64, e: String) -> Result<(), String> {
+        match self.nodes[&id].disk.crashed() || e.contains(disk::BAD_SECTOR) {
+            true => self.on_fatal_error(id, &Fatal::new(e)),
+            false => Err(format!("{id:x}: {e}")),
+        }
+    }
+
+    fn begin_flush(&mut self, id: u64, job: Box<member::member::FlushJob>) -> Result<(), String> {
+        let now_us = self.queue.now_us();
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        let incarnation = node.incarnation;
+        let process = node.process.as_mut().expect("the member is running");
+        let kind = job.kind();
+        node.flushing_index = job.index();
+        if process.job.replace(job).is_some() {
+            return Err(format!("{id:x}: a flush started while another was pending"));
+        }
+        process.job_kind = Some(kind);
+        // An install that starts right after a defragmentation was either waiting for it or arrived as it completed.
+        let waited = |(kind, at_us)| kind == JobKind::Defragment && now_us - at_us < MAX_STEP_US;
+        if kind == JobKind::Install && node.last_job.is_some_and(waited) {
+            self.report.installed_after_defragmenting += 1;
+        }
+        let delay = self.rng.below(self.plan.job_delay_us);
+        self.queue.schedule(delay, Event::Flush(id, incarnation));
+        Ok(())
+    }
+
+    /// Records that a backend job failed because the disk was full.
+    fn job_refused(&mut self, id: u64) {
+        self.report.flushes_refused += 1;
+        if let Some(process) = &mut self.nodes.get_mut(&id).expect("the member is running").process {
+            process.job_kind = None;
+        }
+    }
+
+    /// Records that a backend job completed and its writes are durable.
+    fn job_done(&mut self, id: u64) {
+        let now_us = self.queue.now_us();
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        let Some(kind) = node.process.as_mut().and_then(|process| process.job_kind.take()) else { return };
+        node.flushed_index = node.flushed_index.max(node.flushing_index);
+        match kind {
+            JobKind::Flush => {}
+            JobKind::Defragment => self.report.defragmented += 1,
+            JobKind::Install => {
+                node.install_pending = false;
+                self.report.installed += 1;
+            }
+        }
+        node.last_job = Some((kind, now_us));
+    }
+
+    fn send_db_snapshot(&mut self, message: &Message, applied: &Applied) -> Result<(), String> {
+        let db_snapshot = applied.db_snapshot();
+        let mut bytes = vec![0; usize::try_from(db_snapshot.len()).expect("the database fits in memory")];
+        if let Err(e) = db_snapshot.read_at(&mut bytes, 0) {
+            return self.on_fatal_error(message.from, &Fatal::new(e.to_string()));
+        }
+        let (now_us, link) = (self.queue.now_us(), (message.from, message.to));
+        let pause = self.rng.below(300_000);
+        match self.net.transmit(&mut self.rng, now_us + pause, link, true).first() {
+            Some(at_us) if self.nodes.contains_key(&link.1) => {
+                self.schedule_arrival(at_us - now_us, link.1, Packet::DbSnapshot(message.clone(), bytes));
+            }
+            _ => self.report_snapshot_status(message, false),
+        }
+        Ok(())
+    }
+
+    /// Sends a packet on a dedicated connection, where it may be lost but is never duplicated.
+    fn send_once(&mut self, from: u64, to: u64, packet: Packet) {
+        let now_us = self.queue.now_us();
+        if let Some(at_us) = self.net.transmit(&mut self.rng, now_us, (from, to), true).first() {
+            self.schedule_arrival(at_us - now_us, to, packet);
+        }
+    }
+
+    fn forward(&mut self, id: u64, call: u64) -> Result<(), String> {
+        let revision = self.visible(id)?.auth().revision();
+        if let Some(pending) = self.calls.get_mut(&call) {
+            pending.auth_revision = revision;
+        }
+        self.queue.schedule(FORWARD_TIMEOUT_US, Event::ForwardTimeout(call));
+        self.try_forward(call, 0);
+        Ok(())
+    }
+
+    /// Makes one attempt to forward a request to the leader. Schedules a retry, because the leader may be unknown, unreachable or deposed.
+    fn try_forward(&mut self, call: u64, attempt: u64) {
+        let Some(pending) = self.calls.get_mut(&call).filter(|pending| pending.attempt == attempt) else { return };
+        let next = attempt + 1;
+        pending.attempt = next;
+        let (id, request) = (pending.node, pending.request.clone());
+        let node = &self.nodes[&id];
+        let leader = node.leader();
+        let responder = Responder::Forwarded { from: id, incarnation: node.incarnation, id: call };
+        // Do not retry a promotion in flight: the retry would fail because the member is no longer a learner.
+        let once = matches!(request, Request::MemberPromote(_));
+        if leader != id && self.nodes.contains_key(&leader) {
+            self.send_once(id, leader, Packet::Request(responder, request));
+            if !once {
+                self.queue.schedule(ATTEMPT_TIMEOUT_US, Event::RetryForward(call, next));
+            }
+        } else {
+            self.queue.schedule(RETRY_BACKOFF_US, Event::RetryForward(call, next));
+        }
+    }
+
+    fn on_forward_timeout(&mut self, call: u64) -> Result<(), String> {
+        let Some(pending) = self.calls.get(&call) else { return Ok(()) };
+        let id = pending.node;
+        let late = if self.nodes[&id].leader() == 0 { api::Error::NoLeader } else { api::Error::Timeout };
+        self.on_response(id, call, Err(late))
+    }
+
+    fn fetch_peer_versions(&mut self, id: u64) {
+        let is_reachable = |peer: u64| {
+            let runs = self.nodes.get(&peer).is_some_and(|node| node.process.is_some());
+            runs && !self.net.is_cut(id, peer) && !self.net.is_cut(peer, id)
+        };
+        let version = |m: &pb::Member| (m.id, is_reachable(m.id).then(|| "3.7.5".to_owned()));
+        let versions = self.members.1.iter().filter(|m| m.id != id).map(version).collect();
+        let incarnation = self.nodes[&id].incarnation;
+        let delay = self.rng.below(20_000);
+        self.schedule_arrival(delay, id, Packet::Local(incarnation, Input::Versions(versions)));
+    }
+
+    // ---- watch streams ----------------------------------------------------------------------------------------
+
+    fn watch(&mut self, id: u64) -> Result<(), String> {
+        let (now_us, plan) = (self.queue.now_us(), &self.plan);
+        let model = self.history.newest().clone();
+        let authorize = self.watch_authorizer(id)?;
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        let (incarnation, now_ms, paused) = (node.incarnation, node.clock_ms(now_us), node.paused_until_us > now_us);
+        let pause = 1 + self.rng.below(4 * plan.request_every_us);
+        self.queue.schedule(pause, Event::Watch(id, incarnation));
+        let Some(streams) = node.streams.as_mut().filter(|_| !paused) else { return Ok(()) };
+        match self.rng.below(6) {
+            0 if !self.liveness_phase => {
+                let (serial, ttl, auth) = (self.next_call, plan.ttl, plan.auth);
+                let rng = &mut self.rng;
+                let mut generator =
+                    crate::ops::Generator { rng, model: &model, serial, member_id: id, ttl, big_values: false, auth };
+                streams.act(&mut generator, now_ms);
+            }
+            1..=2 => streams.read(&mut self.rng, &model).map_err(|e| format!("{id:x}: {e}"))?,
+            3 => self.read_history(id)?,
+            _ => {
+                let n = 1 + self.rng.below(8) as usize;
+                streams.pump(n, now_ms, &authorize);
+            }
+        }
+        self.capture_prev(id);
+        Ok(())
+    }
+
+    /// Returns a function that authorizes a watch on member `id`, with both the production check and the model.
+    pub(super) fn watch_authorizer(
+        &self,
+        id: u64,
+    ) -> Result<impl Fn(&Principal, &pb::WatchCreateRequest) -> Authorization + use<>, String> {
+        let visible = self.visible(id)?;
+        let model = self.history.model(visible.index()).ok_or("applied index is beyond the recorded history")?.clone();
+        Ok(move |principal: &Principal, r: &pb::WatchCreateRequest| Authorization {
+            seen: access::check_watch(principal, r, &visible),
+            expected: model.check_watch(principal, r),
+            auth: model.auth.clone(),
+        })
+    }
+
+    pub(super) fn read_history(&mut self, id: u64) -> Result<(), String> {
+        let visible = self.visible(id)?;
+        let streams = self.nodes.get_mut(&id).and_then(|node| node.streams.as_mut());
+        let Some((streams, job)) = streams.and_then(|streams| streams.take_job().map(|job| (streams, job))) else {
+            return Ok(());
+        };
+        match job.run(&*visible) {
+            Ok(result) => {
+                streams.history(result);
+                Ok(())
+            }
+            Err(e) => self.on_fatal_error(id, &Fatal::new(e.to_string())),
+        }
+    }
+
+    pub(super) fn capture_prev(&mut self, id: u64) {
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        if let (Some(streams), Some(process)) = (&mut node.streams, &mut node.process)
+            && let Some(on) = streams.want_prev.take()
+        {
+            process.member.set_capture_prev(on);
+        }
+    }
+
+    /// Moves a random watch client from another member, running or not, to member `to`.
+    pub(super) fn move_watchers(&mut self, to: u64) {
+        let from: Vec<u64> = self.nodes.values().filter(|n| n.id != to && n.streams.is_some()).map(|n| n.id).collect();
+        if from.is_empty() {
+            return;
+        }
+        let from = from[self.rng.below(from.len() as u64) as usize];
+        let rng = &mut self.rng;
+        let streams = self.nodes.get_mut(&from).and_then(|node| node.streams.as_mut());
+        if let Some(client) = streams.and_then(|streams| streams.detach_client(rng)) {
+            self.attach_client(from, to, client);
+        }
+    }
+
+    pub(super) fn attach_client(&mut self, from: u64, to: u64, client: Client) {
+        let (now_us, watchers) = (self.queue.now_us(), client.watchers());
+        self.log_event(|| format!("a client with {watchers} watchers moves from {from:x} to {to:x}"));
+        let node = self.nodes.get_mut(&to).expect("the member is running");
+        let now_ms = node.clock_ms(now_us);
+        if let Some(streams) = &mut node.streams {
+            streams.attach_client(client, now_ms);
+            self.report.moved_watchers += watchers;
+        }
+    }
+
+    /// Opens or reopens a member's watch streams after it starts.
+    pub(super) fn open_streams(&mut self, id: u64) {
+        let (now_us, streams, outbox) = (self.queue.now_us(), self.plan.streams, self.plan.outbox);
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        let (now_ms, incarnation) = (node.clock_ms(now_us), node.incarnation);
+        let process = node.process.as_ref().expect("the member is running");
+        match &mut node.streams {
+            Some(streams) => streams.restart(&process.visible, now_ms),
+            None => node.streams = Some(Streams::new(&mut self.rng, streams, outbox, &process.visible)),
+        }
+        if streams > 0 {
+            self.queue.schedule(1000, Event::Watch(id, incarnation));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn initial_members_have_unique_peer_urls() {
+        // With 1,000 random IDs, some share the low 16 bits from which peer URLs are derived.
+        let world = World::new(1, Trace::new(false, Default::default()), |plan| plan.members = 1000);
+        assert_eq!(world.nodes.keys().map(|id| peer_url(*id)).collect::<BTreeSet<_>>().len(), 1000);
+    }
+}

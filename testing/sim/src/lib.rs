@@ -1,0 +1,29 @@
+//! Deterministic simulator: runs the production server code on a simulated disk, network and clock, all driven by one seed.
+//!
+//! `cargo run -p oxetcd-sim --bin sim -- --seeds 0..200` runs each seed twice and fails if the two runs differ, because that reveals nondeterminism. `--sweep SEED` performs a short run and then repeats it with a crash at each of its disk operations. On failure, the simulator prints the seed and a command that replays it with a full trace.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `model` | a simple reference model of etcd, including HashKV |
+//! | `ops` | random client requests |
+//! | `verify` | the search for an execution that explains the observed results |
+//! | `lease_clocks` | earliest and latest expiry time of each lease |
+//! | `db_snapshot`, `files` | checks of database snapshots and of the files left by a crash |
+//! | `streams`, `watchers` | the production watch hub, simulated clients, and expected events |
+//! | `world` | single-member simulation |
+//! | `cluster` | multi-member simulation, including the network |
+//! | `parallel` | running seeds on several threads |
+
+mod lease_clocks;
+pub mod cluster;
+mod files;
+mod db_snapshot;
+pub mod parallel;
+pub mod model;
+pub mod ops;
+pub mod rng;
+mod streams;
+pub mod sweep;
+mod verify;
+mod watchers;
+pub mod world;

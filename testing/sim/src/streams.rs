@@ -1,0 +1,615 @@
+//! Watch simulation: runs the production watch hub behind a bounded inbox, as the driver does. Simulated clients read their streams at different speeds, reconnect when a stream ends, and check every response.
+
+use crate::model::{Auth, Model};
+use crate::ops::{self, Generator};
+use crate::rng::Rng;
+use crate::watchers::{Spec, Watcher};
+use api::pb::etcdserverpb as pb;
+use bytes::Bytes;
+use pb::watch_request::RequestUnion;
+use member::{WatchAccess, Principal};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+use store::watch::{Config, Effect, HistoryJob, HistoryResult, Hub, Input, StreamId};
+use store::{Applied, Change};
+
+/// Number of slots in a stream's outbox. Smaller than in production, so that a short run can fill it.
+pub const OUTBOX_MAX: usize = 128;
+/// Capacity of a stream's response channel. As in the driver, it has spare slots beyond `OUTBOX_MAX` for responses to client requests.
+const CHANNEL_CAPACITY: usize = OUTBOX_MAX + 64;
+/// Maximum jitter added to a stream's progress interval, in milliseconds. The production driver also adds jitter.
+const JITTER_MS: u64 = 30;
+/// Maximum interval between hub ticks in the liveness phase, in milliseconds.
+const MAX_TICK_INTERVAL_MS: u64 = 2000;
+/// Maximum number of watchers per client.
+const WATCHERS_MAX: usize = 6;
+
+/// The actual and expected result of authorizing a watch.
+pub struct Authorization {
+    /// The result of the production permission check.
+    pub seen: Result<(), api::Error>,
+    /// The result according to the model.
+    pub expected: Result<(), api::Error>,
+    /// The model's auth state at the time of the check.
+    pub auth: Rc<Auth>,
+}
+
+/// A function that authorizes a watch create request.
+pub type Authorizer<'a> = &'a dyn Fn(&Principal, &pb::WatchCreateRequest) -> Authorization;
+
+/// Allows every watch, for simulations without auth.
+pub fn allow_all(_: &Principal, _: &pb::WatchCreateRequest) -> Authorization {
+    Authorization { seen: Ok(()), expected: Ok(()), auth: Rc::default() }
+}
+
+/// A simulated client with one watch stream.
+pub struct Client {
+    stream: StreamId,
+    principal: Principal,
+    /// Requests in flight to the hub.
+    requests: VecDeque<Input>,
+    /// Responses in flight to the client. Each slot holds one response or one burst of responses.
+    responses: VecDeque<Vec<pb::WatchResponse>>,
+    /// Number of responses in each outbox slot that the hub still considers occupied.
+    outstanding: VecDeque<usize>,
+    /// Create requests that await a response, in the order sent.
+    creating: VecDeque<Spec>,
+    /// Authorization results for the pending create requests that have reached the hub.
+    permissions: VecDeque<Authorization>,
+    watchers: BTreeMap<i64, Watcher>,
+    /// Watch IDs with a cancel request that awaits a response.
+    canceling: Vec<i64>,
+    /// State of the liveness phase's progress request: `None` if not sent, otherwise whether the response has arrived.
+    progress: Option<bool>,
+    /// IDs of watchers canceled by the server. These IDs remain reserved.
+    ended: BTreeSet<i64>,
+    /// The client reads its responses with probability `1 / slowness` at each opportunity.
+    slowness: u64,
+}
+
+/// A predicate that tests whether a create request uses a particular watch option.
+type UsesOption = fn(&pb::WatchCreateRequest) -> bool;
+
+/// The watch options that are counted in reports, with their labels.
+pub const WATCH_OPTIONS: [(&str, UsesOption); 5] = [
+    ("watches with filters", |r| !r.filters.is_empty()),
+    ("watches with previous values", |r| r.prev_kv),
+    ("watches with progress", |r| r.progress_notify),
+    ("watches with fragments", |r| r.fragment),
+    ("watches from a revision", |r| r.start_revision != 0),
+];
+
+/// One member's watch hub and its simulated clients.
+pub struct Streams {
+    hub: Hub,
+    access: WatchAccess,
+    /// Users and roles of the member's newest published state.
+    auth: store::auth::Auth,
+    /// Set when the hub sent an event that the model does not allow its client to read.
+    leak: Option<String>,
+    inbox: VecDeque<Input>,
+    /// Capacity of the hub's inbox. When it is full, published changes are dropped and the hub must resync.
+    capacity: usize,
+    gap: bool,
+    job: Option<HistoryJob>,
+    clients: Vec<Client>,
+    next_stream: u64,
+    pub want_prev: Option<bool>,
+    progress_interval_ms: u64,
+    /// Number of outbox slots whose credit is withheld from the hub, to simulate a smaller outbox until [`Streams::drain`].
+    withheld: usize,
+    pub delivered: u64,
+    /// Number of response fragments received.
+    pub fragments: u64,
+    /// Number of progress notifications received.
+    pub progress_notifications: u64,
+    /// Number of bursts that filled the last slot of an outbox.
+    pub full_outboxes: u64,
+    /// Number of watches created with each option in [`WATCH_OPTIONS`].
+    pub option_counts: [u64; WATCH_OPTIONS.len()],
+    pub gaps: u64,
+    pub compacted: u64,
+    pub forbidden: u64,
+}
+
+fn new_hub(applied: &Applied, progress_interval_ms: u64) -> Hub {
+    let (header, max_request_bytes) = (applied.header(), 1 << 10);
+    Hub::new(Config {
+        member_id: header.member_id,
+        cluster_id: header.cluster_id,
+        revision: applied.revision(),
+        term: applied.term(),
+        max_request_bytes,
+        progress_interval_ms,
+        outbox_max: OUTBOX_MAX,
+    })
+}
+
+impl Streams {
+    /// Returns the total number of watchers over all clients.
+    pub fn watchers(&self) -> u64 {
+        self.clients.iter().map(Client::watchers).sum()
+    }
+
+    /// Creates a hub and connects `clients` clients. `outbox`, at most [`OUTBOX_MAX`], is the number of slots that a client may leave unread before its watchers fall behind.
+    pub fn new(rng: &mut Rng, clients: u64, outbox: usize, applied: &Applied) -> Streams {
+        let progress_interval_ms = 300 + rng.below(2000);
+        let mut streams = Streams {
+            hub: new_hub(applied, progress_interval_ms),
+            access: WatchAccess::default(),
+            auth: applied.auth().clone(),
+            leak: None,
+            inbox: VecDeque::new(),
+            capacity: 2 + rng.below(20) as usize,
+            gap: false,
+            job: None,
+            clients: Vec::new(),
+            next_stream: 0,
+            want_prev: None,
+            progress_interval_ms,
+            withheld: OUTBOX_MAX - outbox,
+            delivered: 0,
+            fragments: 0,
+            progress_notifications: 0,
+            full_outboxes: 0,
+            option_counts: [0; WATCH_OPTIONS.len()],
+            gaps: 0,
+            compacted: 0,
+            forbidden: 0,
+        };
+        for _ in 0..clients {
+            let slowness = [1, 1, 2, 30][rng.below(4) as usize];
+            streams.clients.push(Client {
+                stream: StreamId(0),
+                principal: ops::root(),
+                requests: VecDeque::new(),
+                responses: VecDeque::new(),
+                outstanding: VecDeque::new(),
+                creating: VecDeque::new(),
+                permissions: VecDeque::new(),
+                watchers: BTreeMap::new(),
+                canceling: Vec::new(),
+                progress: None,
+                ended: BTreeSet::new(),
+                slowness,
+            });
+        }
+        (0..streams.clients.len()).for_each(|at| streams.connect(at, 0));
+        streams
+    }
+
+    /// Creates a new hub after a member restart and reconnects every client.
+    pub fn restart(&mut self, applied: &Applied, now_ms: u64) {
+        self.hub = new_hub(applied, self.progress_interval_ms);
+        (self.access, self.auth) = (WatchAccess::default(), applied.auth().clone());
+        self.inbox.clear();
+        (self.gap, self.job, self.want_prev) = (false, None, None);
+        (0..self.clients.len()).for_each(|at| self.connect(at, now_ms));
+    }
+
+    /// Opens a new stream for the client and resumes its watchers from their next revision.
+    fn connect(&mut self, at: usize, now_ms: u64) {
+        self.next_stream += 1;
+        let stream = StreamId(self.next_stream);
+        let client = &mut self.clients[at];
+        client.stream = stream;
+        client.requests.clear();
+        client.responses.clear();
+        client.outstanding.clear();
+        client.ended.clear();
+        client.canceling.clear();
+        client.progress = None;
+        client.permissions.clear();
+        client.requests.push_back(Input::Open { stream, now_ms, jitter_ms: stream.0 % JITTER_MS });
+        let lost = std::mem::take(&mut client.creating).into_iter();
+        let resumed = std::mem::take(&mut client.watchers).into_values().map(|w| {
+            let request = pb::WatchCreateRequest { start_revision: w.cursor, ..w.spec.request };
+            Spec { request }
+        });
+        let specs: Vec<Spec> = resumed.chain(lost).collect();
+        for mut spec in specs {
+            spec.request.watch_id = 0;
+            self.create(at, spec);
+        }
+    }
+
+    fn create(&mut self, at: usize, spec: Spec) {
+        self.request(at, RequestUnion::CreateRequest(spec.request.clone()));
+        self.clients[at].creating.push_back(spec);
+    }
+
+    fn request(&mut self, at: usize, union: RequestUnion) {
+        let client = &mut self.clients[at];
+        let request = pb::WatchRequest { request_union: Some(union) };
+        client.requests.push_back(Input::Request { stream: client.stream, request, permitted: Ok(()) });
+    }
+
+    /// Disconnects a random client and returns it with its watchers, so that it can move to another member.
+    pub fn detach_client(&mut self, rng: &mut Rng) -> Option<Client> {
+        let clients = self.clients.len() as u64;
+        let client = (clients > 0).then(|| self.clients.swap_remove(rng.below(clients) as usize))?;
+        self.inbox.push_back(Input::Close { stream: client.stream });
+        Some(client)
+    }
+
+    /// Connects a client that moved from another member, and resumes its watchers.
+    pub fn attach_client(&mut self, client: Client, now_ms: u64) {
+        self.clients.push(client);
+        self.connect(self.clients.len() - 1, now_ms);
+    }
+
+    // ---- Input from the core, mirroring the production driver ----
+
+    pub fn publish(&mut self, applied: &Applied, changes: Vec<Change>) {
+        self.auth = applied.auth().clone();
+        if !self.gap {
+            let input = Input::Published { revision: applied.revision(), term: applied.term(), changes };
+            self.try_send(input);
+        }
+    }
+
+    /// Makes the hub resync if it has missed published changes.
+    pub fn resync(&mut self, applied: &Applied) {
+        if self.gap {
+            self.try_send(Input::Resync { revision: applied.revision(), term: applied.term() });
+        }
+    }
+
+    /// Records that a database snapshot replaced the member's state. The hub must resync, because the skipped changes were never published.
+    pub fn on_state_replaced(&mut self, applied: &Applied) {
+        self.auth = applied.auth().clone();
+        self.gap = true;
+    }
+
+    fn try_send(&mut self, input: Input) {
+        let full = self.inbox.len() >= self.capacity;
+        self.gaps += u64::from(full && !self.gap);
+        self.gap = full;
+        if !full {
+            self.inbox.push_back(input);
+        }
+    }
+
+    // ---- Watch hub thread ----
+
+    /// Lets the hub handle up to `n` inputs, then returns flow-control credit to it and ticks its clock.
+    pub fn pump(&mut self, n: usize, now_ms: u64, authorize: Authorizer<'_>) {
+        let mut effects = Vec::new();
+        for (stream, _) in self.access.review(&self.auth, &mut self.hub, &mut effects) {
+            if let Some(at) = self.clients.iter().position(|client| client.stream == stream) {
+                self.disconnect(at, now_ms);
+            }
+        }
+        self.apply_effects(&mut effects, now_ms, authorize);
+        for client in &mut self.clients {
+            while self.inbox.len() < self.capacity
+                && let Some(input) = client.requests.pop_front()
+            {
+                self.inbox.push_back(input);
+            }
+        }
+        for _ in 0..n {
+            let Some(mut input) = self.inbox.pop_front() else { break };
+            self.authorize_input(&mut input, authorize);
+            self.hub.handle(input, &mut effects);
+            self.apply_effects(&mut effects, now_ms, authorize);
+        }
+        for at in 0..self.clients.len() {
+            let client = &mut self.clients[at];
+            let free = client.outstanding.len().saturating_sub(client.responses.len() + self.withheld);
+            let taken = client.outstanding.drain(..free).sum();
+            if taken > 0 {
+                self.hub.handle(Input::Credit { stream: client.stream, n: taken }, &mut effects);
+            }
+        }
+        self.hub.handle(Input::Tick { now_ms }, &mut effects);
+        self.apply_effects(&mut effects, now_ms, authorize);
+    }
+
+    /// Authorizes a create request at the moment the hub handles it, as the production driver does.
+    fn authorize_input(&mut self, input: &mut Input, authorize: Authorizer<'_>) {
+        if let Input::Close { stream } = input {
+            self.access.closed(*stream);
+        }
+        let Input::Request { stream, request, permitted } = input else { return };
+        let Some(RequestUnion::CreateRequest(r)) = &request.request_union else { return };
+        let Some(client) = self.clients.iter_mut().find(|client| client.stream == *stream) else { return };
+        let permission = authorize(&client.principal, r);
+        *permitted = permission.seen.clone();
+        if permitted.is_ok() {
+            self.access.permitted(*stream, &client.principal);
+        }
+        client.permissions.push_back(permission);
+    }
+
+    fn apply_effects(&mut self, effects: &mut Vec<Effect>, now_ms: u64, authorize: Authorizer<'_>) {
+        for effect in std::mem::take(effects) {
+            match effect {
+                Effect::Send { stream, response } => self.send(stream, vec![response], now_ms, authorize),
+                Effect::SendBurst { stream, burst } => {
+                    let slots = self.clients.iter().find(|c| c.stream == stream).map_or(0, |c| c.outstanding.len());
+                    assert!(slots < OUTBOX_MAX, "the hub sent events to a full outbox");
+                    self.full_outboxes += u64::from(slots + 1 == OUTBOX_MAX);
+                    self.send(stream, burst.responses().collect(), now_ms, authorize);
+                }
+                Effect::ReadHistory { job } => {
+                    assert!(self.job.is_none(), "the hub must request only one history read at a time");
+                    self.job = Some(job);
+                }
+                Effect::WantPrev(on) => self.want_prev = Some(on),
+            }
+        }
+    }
+
+    fn send(&mut self, stream: StreamId, responses: Vec<pb::WatchResponse>, now_ms: u64, authorize: Authorizer<'_>) {
+        let Some(at) = self.clients.iter().position(|c| c.stream == stream) else { return };
+        let client = &mut self.clients[at];
+        let principal = client.principal.long_lived();
+        for kv in responses.iter().flat_map(|response| &response.events).filter_map(|event| event.kv.as_ref()) {
+            let key = pb::WatchCreateRequest { key: kv.key.clone(), ..Default::default() };
+            if let Err(e) = authorize(&principal, &key).expected {
+                self.leak = Some(format!("watch stream {}: {kv:?} was sent after a revocation ({e})", stream.0));
+            }
+        }
+        if client.responses.len() >= CHANNEL_CAPACITY {
+            return self.disconnect(at, now_ms);
+        }
+        client.outstanding.push_back(responses.len());
+        client.responses.push_back(responses);
+    }
+
+    /// Closes the client's stream without a final response, and reconnects the client.
+    fn disconnect(&mut self, at: usize, now_ms: u64) {
+        // `Close` goes through the inbox like any input. It ignores the capacity here, because the driver would wait for a free slot.
+        self.inbox.push_back(Input::Close { stream: self.clients[at].stream });
+        self.connect(at, now_ms);
+    }
+
+    /// Takes the hub's pending history read, which the caller must run on the latest state.
+    pub fn take_job(&mut self) -> Option<HistoryJob> {
+        self.job.take()
+    }
+
+    pub fn history(&mut self, result: HistoryResult) {
+        self.inbox.push_back(Input::HistoryRead(result));
+    }
+
+    // ---- clients ----------------------------------------------------------------------------------------------
+
+    /// Makes a random client create a watch, cancel one, request progress, or reconnect.
+    pub fn act(&mut self, generator: &mut Generator<'_>, now_ms: u64) {
+        if self.clients.is_empty() {
+            return;
+        }
+        let at = generator.rng.below(self.clients.len() as u64) as usize;
+        let client = &self.clients[at];
+        match generator.rng.below(20) {
+            0..=9 if client.watchers.len() + client.creating.len() < WATCHERS_MAX => {
+                let spec = random_spec(generator);
+                self.create(at, spec);
+            }
+            0..=12 => self.request(at, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
+            13..=18 => {
+                let ids: Vec<i64> = client.watchers.keys().chain(&client.ended).copied().chain([99]).collect();
+                let watch_id = ids[generator.rng.below(ids.len() as u64) as usize];
+                self.clients[at].canceling.push(watch_id);
+                self.request(at, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+            }
+            _ => {
+                if generator.auth {
+                    self.clients[at].principal = generator.principal();
+                }
+                self.disconnect(at, now_ms);
+            }
+        }
+    }
+
+    /// Gives each client a chance, depending on its speed, to read and check its pending responses.
+    pub fn read(&mut self, rng: &mut Rng, model: &Model) -> Result<(), String> {
+        for at in 0..self.clients.len() {
+            if rng.one_in(self.clients[at].slowness) {
+                self.read_all(at, model)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn read_all(&mut self, at: usize, model: &Model) -> Result<(), String> {
+        if let Some(leak) = self.leak.take() {
+            return Err(leak);
+        }
+        for response in std::mem::take(&mut self.clients[at].responses).into_iter().flatten() {
+            let stream = self.clients[at].stream;
+            self.handle_response(at, response, model).map_err(|e| format!("watch stream {}: {e}", stream.0))?;
+        }
+        Ok(())
+    }
+
+    fn handle_response(&mut self, at: usize, response: pb::WatchResponse, model: &Model) -> Result<(), String> {
+        let client = &mut self.clients[at];
+        let id = response.watch_id;
+        if response.created {
+            self.forbidden += u64::from(client.is_forbidden());
+            if let Some(spec) = client.creating.front().filter(|_| !response.canceled) {
+                self.option_counts.iter_mut().zip(WATCH_OPTIONS).for_each(|(n, (_, uses_option))| *n += u64::from(uses_option(&spec.request)));
+            }
+            return client.created(response, model);
+        }
+        if response.canceled {
+            return self.canceled(at, &response, model);
+        }
+        self.delivered += response.events.len() as u64;
+        self.progress_notifications += u64::from(response.events.is_empty());
+        self.fragments += u64::from(response.fragment);
+        let revision = response.header.as_ref().map_or(0, |h| h.revision);
+        match client.watchers.get_mut(&id) {
+            Some(watcher) if response.events.is_empty() => {
+                watcher.notified();
+                watcher.progress(revision, model)
+            }
+            Some(watcher) => watcher.deliver(response, model),
+            None if id == -1 && response.events.is_empty() => {
+                client.progress = client.progress.map(|_| true);
+                client.watchers.values_mut().try_for_each(|w| w.progress(revision, model))
+            }
+            None => Err(format!("{response:?} for an unknown watcher")),
+        }
+    }
+
+    fn canceled(&mut self, at: usize, response: &pb::WatchResponse, model: &Model) -> Result<(), String> {
+        let client = &mut self.clients[at];
+        let id = response.watch_id;
+        if response.cancel_reason.ends_with(api::Error::PermissionDenied.message()) {
+            // Watching again must be refused too, unless the permission has been granted again since.
+            let watcher = client.watchers.remove(&id).ok_or(format!("{response:?} for an unknown watcher"))?;
+            let request =
+                pb::WatchCreateRequest { start_revision: watcher.cursor, watch_id: 0, ..watcher.spec.request };
+            self.create(at, Spec { request });
+            return Ok(());
+        }
+        if response.compact_revision == 0 {
+            let pending = client.canceling.iter().position(|pending| *pending == id);
+            let pending = pending.ok_or(format!("unrequested cancellation: {response:?}"))?;
+            client.canceling.remove(pending);
+            // The server may already have canceled this watcher.
+            return match client.watchers.remove(&id).is_some() || client.ended.remove(&id) {
+                true => Ok(()),
+                false => Err(format!("{response:?} for an unknown watcher")),
+            };
+        }
+        let watcher = client.watchers.remove(&id).ok_or(format!("{response:?} for an unknown watcher"))?;
+        watcher.compacted(response, model)?;
+        client.ended.insert(id);
+        // Do not count watchers whose start revision was already compacted when they were created.
+        self.compacted += u64::from(response.compact_revision > watcher.compacted_at_creation);
+        let request =
+            pb::WatchCreateRequest { start_revision: response.compact_revision, watch_id: 0, ..watcher.spec.request };
+        self.create(at, Spec { request });
+        Ok(())
+    }
+
+    /// Runs the hub and lets all clients read until no responses remain. Returns true if no work or progress notification is outstanding.
+    pub fn drain(&mut self, model: &Model, now_ms: u64, authorize: Authorizer<'_>) -> Result<bool, String> {
+        self.withheld = 0;
+        for at in 0..self.clients.len() {
+            self.request_progress(at, model);
+        }
+        // Loop because the hub receives credit only in the next `pump`, and may then send more (found by seed 13079).
+        loop {
+            self.pump(usize::MAX, now_ms, authorize);
+            for at in 0..self.clients.len() {
+                self.read_all(at, model)?;
+            }
+            if self.clients.iter().all(|client| client.outstanding.is_empty()) {
+                break;
+            }
+        }
+        let notified = self.idle_watchers_notified(model, now_ms)?;
+        let quiet = |c: &Client| {
+            let notified = c.progress != Some(false) || !c.expects_progress(model);
+            c.requests.is_empty() && c.responses.is_empty() && c.creating.is_empty() && notified
+        };
+        Ok(notified && self.inbox.is_empty() && self.job.is_none() && !self.gap && self.clients.iter().all(quiet))
+    }
+
+    /// Sends a progress request unless the client already got a response. It may need repeating, because the hub responds only when all of the stream's watchers have started and are synced.
+    fn request_progress(&mut self, at: usize, model: &Model) {
+        let client = &mut self.clients[at];
+        if client.progress != Some(true) && client.expects_progress(model) {
+            client.progress = Some(false);
+            self.request(at, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        }
+    }
+
+    /// Returns whether every idle watcher with `progress_notify` has received a periodic notification. Allows two intervals, because events may have suppressed the first notification.
+    fn idle_watchers_notified(&mut self, model: &Model, now_ms: u64) -> Result<bool, String> {
+        let within_ms = 2 * (self.progress_interval_ms + JITTER_MS + MAX_TICK_INTERVAL_MS);
+        let mut all = true;
+        for client in &mut self.clients {
+            for (id, watcher) in &mut client.watchers {
+                let awaits = watcher.awaits_progress(model, now_ms, within_ms);
+                all &= !awaits.map_err(|e| format!("watcher {id} of stream {}: {e}", client.stream.0))?;
+            }
+        }
+        Ok(all)
+    }
+
+    pub fn check_all_delivered(&self, model: &Model) -> Result<(), String> {
+        for client in &self.clients {
+            for (id, watcher) in &client.watchers {
+                if let Some(revision) = watcher.first_undelivered(model, model.revision) {
+                    let stream = client.stream.0;
+                    return Err(format!("watcher {id} of stream {stream} never received revision {revision}"));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Client {
+    /// Returns the number of watchers of this client.
+    pub fn watchers(&self) -> u64 {
+        self.watchers.len() as u64
+    }
+
+    /// Returns whether a progress request can get a response: the client has watchers, and none starts at a future revision.
+    fn expects_progress(&self, model: &Model) -> bool {
+        !self.watchers.is_empty() && self.watchers.values().all(|watcher| watcher.has_started(model))
+    }
+
+    /// Returns whether the model denies permission for the oldest pending create request.
+    fn is_forbidden(&self) -> bool {
+        self.permissions.front().is_some_and(|permission| permission.expected.is_err())
+    }
+
+    fn created(&mut self, response: pb::WatchResponse, model: &Model) -> Result<(), String> {
+        let Some(spec) = self.creating.pop_front() else { return Err(format!("unrequested create response: {response:?}")) };
+        let Some(permission) = self.permissions.pop_front() else { return Err(format!("{response:?} arrived before the request was authorized")) };
+        let name = ops::user_name(&self.principal).to_owned();
+        let refused = permission.expected.is_err()
+            || spec.is_refused(|id| self.watchers.contains_key(&id) || self.ended.contains(&id));
+        match response.canceled {
+            true if refused && response.watch_id == -1 && !response.cancel_reason.is_empty() => Ok(()),
+            false if !refused && !self.watchers.contains_key(&response.watch_id) => {
+                let id = response.watch_id;
+                if spec.request.watch_id != 0 && spec.request.watch_id != id {
+                    return Err(format!("{spec:?} was assigned the wrong watch ID {id}"));
+                }
+                self.watchers.insert(id, Watcher::created(spec, &response, model, (name, permission.auth))?);
+                Ok(())
+            }
+            _ => Err(format!("unexpected response to {spec:?}: {response:?} (rejection expected: {refused})")),
+        }
+    }
+}
+
+fn random_spec(generator: &mut Generator<'_>) -> Spec {
+    use pb::watch_create_request::FilterType;
+    let (key, range_end) = generator.span();
+    let mut request = pb::WatchCreateRequest {
+        key,
+        range_end,
+        prev_kv: generator.rng.one_in(3),
+        progress_notify: generator.rng.one_in(2),
+        fragment: generator.rng.one_in(4),
+        watch_id: if generator.rng.one_in(6) { 1 + generator.rng.below(5) as i64 } else { 0 },
+        ..pb::WatchCreateRequest::default()
+    };
+    if generator.rng.one_in(2) {
+        (request.key, request.range_end) = (Bytes::new(), Bytes::from_static(&[0]));
+    }
+    request.filters = match generator.rng.below(8) {
+        0 => vec![FilterType::Noput as i32],
+        1 => vec![FilterType::Nodelete as i32],
+        _ => Vec::new(),
+    };
+    let now = generator.model.revision;
+    request.start_revision = match generator.rng.below(10) {
+        0..=3 => 0,
+        4..=7 => (now - generator.rng.below(60) as i64).max(1),
+        8 => now + 1 + generator.rng.below(6) as i64,
+        _ => (generator.model.compacted - generator.rng.below(3) as i64).max(-1),
+    };
+    Spec { request }
+}

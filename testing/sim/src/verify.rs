@@ -1,0 +1,296 @@
+//! Verifies a single member by searching for an execution of the model that explains the observed responses and state.
+//!
+//! Operations enter the log in the order they were sent. Revocations of expired leases follow the operations sent before the tick that proposed them. After a step, all pending operations have been applied; after a crash, some prefix has.
+//!
+//! Responses leave two things open: whether the quota rejected an operation before or after it took effect, and whether an operation that timed out was applied. The published changes decide both.
+
+use crate::lease_clocks::LeaseClocks;
+use crate::model::{Auth, KeyEvent, Model, User, normalize};
+use crate::ops::Op;
+use api::pb::{authpb, etcdserverpb as pb};
+use member::Response;
+use std::collections::BTreeMap;
+use store::{Applied, Change, Event, Prev};
+
+pub type Outcome = Result<Response, api::Error>;
+
+/// An operation that was sent but not yet verified, with its response if one has arrived.
+#[derive(Clone, Debug)]
+pub struct PendingOp {
+    pub call_id: u64,
+    pub op: Op,
+    pub sent_ms: u64,
+    /// Whether both the disk and the last WAL segment were full, apart from the reserve for the member's internal entries.
+    pub wal_full: bool,
+    pub reply: Option<Outcome>,
+}
+
+/// The observed state of the member, and the conditions under which it ran.
+pub struct Observation<'a> {
+    pub applied: &'a Applied,
+    /// The published changes by revision. Only compacted revisions may be missing.
+    pub changes: BTreeMap<i64, Change>,
+    pub clocks: &'a LeaseClocks,
+    pub now_ms: u64,
+    pub quota: bool,
+    /// Whether a full-disk fault was injected.
+    pub disk_full: bool,
+    /// Whether proposals may be rejected because too many changes are unflushed.
+    pub backpressure: bool,
+    /// Whether the member crashed, in which case trailing unacknowledged operations may be missing.
+    pub crashed: bool,
+    pub member_id: u64,
+    /// The member's request timeout, in milliseconds.
+    pub timeout_ms: u64,
+}
+
+/// Maximum number of rejected executions to describe in an error.
+const REASONS_MAX: usize = 4;
+
+struct Search<'a> {
+    observed: &'a Observation<'a>,
+    pending: &'a [PendingOp],
+    /// The reasons why the first few candidate executions were rejected.
+    reasons: Vec<String>,
+}
+
+/// The state of a partial candidate execution.
+#[derive(Clone)]
+struct Execution {
+    model: Model,
+    /// Whether an operation exceeded the quota when it was applied, so that the NOSPACE alarm follows it.
+    late_alarm: bool,
+}
+
+/// Finds an execution that matches `observed`. Returns the resulting model and the number of `pending` operations that it includes.
+///
+/// # Errors
+/// If no execution matches, describes why the candidates were rejected.
+pub fn find_execution(model: &Model, pending: &[PendingOp], observed: &Observation<'_>) -> Result<(Model, usize), String> {
+    let mut search = Search { observed, pending, reasons: Vec::new() };
+    let execution = Execution { model: model.clone(), late_alarm: false };
+    match search.explore(execution, 0) {
+        Some(found) => Ok(found),
+        None => Err(search.reasons.join("; or: ")),
+    }
+}
+
+impl Search<'_> {
+    fn explore(&mut self, execution: Execution, at: usize) -> Option<(Model, usize)> {
+        let is_acknowledged = |a: &PendingOp| matches!(a.reply, Some(Ok(_)));
+        if at == self.pending.len() || self.observed.crashed && !self.pending[at..].iter().any(is_acknowledged) {
+            match self.finish(execution.clone(), at == self.pending.len()) {
+                Ok(model) => return Some((model, at)),
+                Err(reason) => self.fail(at, reason),
+            }
+        }
+        let pending = self.pending.get(at)?;
+        match self.applied(execution.clone(), pending) {
+            Ok(next) => {
+                if let Some(found) = self.explore(next, at + 1) {
+                    return Some(found);
+                }
+            }
+            Err(reason) => self.fail(at, reason),
+        }
+        let refused = [self.refused_for_space(execution.clone(), pending), self.refused_without_effect(execution, pending)];
+        refused.into_iter().flatten().find_map(|execution| self.explore(execution, at + 1))
+    }
+
+    fn fail(&mut self, at: usize, reason: String) {
+        if self.reasons.len() < REASONS_MAX {
+            self.reasons.push(format!("after {at} of {} operations: {reason}", self.pending.len()));
+        }
+    }
+
+    /// Extends the execution, assuming that the operation was applied.
+    fn applied(&self, mut execution: Execution, pending: &PendingOp) -> Result<Execution, String> {
+        let before = execution.model.revision;
+        let outcome = execution.model.apply(&pending.op);
+        self.check_response(pending, &outcome, &mut execution)?;
+        if execution.model.revision > before {
+            self.check_change(&execution.model, &format!("{:?}", pending.op))?;
+        }
+        Ok(execution)
+    }
+
+    fn check_response(&self, pending: &PendingOp, outcome: &Outcome, execution: &mut Execution) -> Result<(), String> {
+        let physical = matches!(&pending.op, Op::Compact(r) if r.physical);
+        let mut reply = match &pending.reply {
+            None if self.observed.crashed || physical => return Ok(()),
+            None => return Err(format!("request {} {:?} got no response", pending.call_id, pending.op)),
+            Some(reply) => reply.clone(),
+        };
+        if reply == Err(api::Error::Timeout) && self.observed.now_ms >= pending.sent_ms + self.observed.timeout_ms {
+            return Ok(());
+        }
+        let over_quota = self.observed.quota && pending.op.uses_quota() && outcome.is_ok();
+        if over_quota && reply == Err(api::Error::NoSpace) {
+            execution.late_alarm = true;
+            return Ok(());
+        }
+        if let Ok(response) = &mut reply {
+            normalize(response);
+        }
+        match reply == *outcome {
+            true => Ok(()),
+            false => Err(format!("request {} {:?} returned {reply:?}, expected {outcome:?}", pending.call_id, pending.op)),
+        }
+    }
+
+    /// Extends the execution, assuming that the quota check rejected the operation and a NOSPACE alarm was proposed instead.
+    fn refused_for_space(&self, mut execution: Execution, pending: &PendingOp) -> Option<Execution> {
+        let reply_fits = matches!(pending.reply, None | Some(Err(api::Error::NoSpace | api::Error::Timeout)));
+        if !self.observed.quota || !pending.op.uses_quota() || !reply_fits {
+            return None;
+        }
+        execution.model.alarms.insert(self.nospace());
+        Some(execution)
+    }
+
+    /// Extends the execution, assuming that the operation was rejected without effect: because of a full WAL, backpressure or an invalid request.
+    fn refused_without_effect(&self, execution: Execution, pending: &PendingOp) -> Option<Execution> {
+        // Operations that the quota does not count may use a reserved part of the last WAL segment.
+        let full = self.observed.disk_full && (pending.op.uses_quota() || pending.wal_full);
+        let possible = match &pending.reply {
+            None => self.observed.crashed && (full || self.observed.backpressure),
+            Some(Err(api::Error::NoSpace)) => full,
+            Some(Err(api::Error::RequestTooManyRequests)) => self.observed.backpressure,
+            Some(Err(e)) => pending.op.is_refused_with(e),
+            Some(Ok(_)) => false,
+        };
+        possible.then_some(execution)
+    }
+
+    fn nospace(&self) -> (u64, i32) {
+        (self.observed.member_id, pb::AlarmType::Nospace as i32)
+    }
+
+    /// Checks that the member published exactly the events of the model's latest revision.
+    fn check_change(&self, model: &Model, description: &str) -> Result<(), String> {
+        let revision = model.revision;
+        if revision > self.observed.applied.revision() {
+            return Err(format!(
+                "{description} creates revision {revision}, but the member is at {}",
+                self.observed.applied.revision()
+            ));
+        }
+        if self.observed.crashed && revision <= self.observed.applied.compact_revision() {
+            // A revision recovered after a crash may already be compacted, so its events cannot be compared.
+            return Ok(());
+        }
+        let Some(change) = self.observed.changes.get(&revision) else {
+            return Err(format!("{description} creates revision {revision}, which was not published"));
+        };
+        let expected = model.events(revision);
+        let same = change.events.len() == expected.len()
+            && change.events.iter().zip(expected).all(|(event, expected_event)| is_same(event, expected_event));
+        match same {
+            true => Ok(()),
+            false => Err(format!("{description} should produce {expected:?}, but {change:?} was published")),
+        }
+    }
+
+    /// Attributes any remaining changes to lease expiry, then checks that the model equals the member's state.
+    fn finish(&self, mut execution: Execution, all: bool) -> Result<Model, String> {
+        let applied = self.observed.applied;
+        if all {
+            while execution.model.revision < applied.revision() {
+                execution.model = self.expire_next(&execution.model)?;
+            }
+            for id in execution.model.lease_ids().into_iter().filter(|id| applied.lease(*id).is_none()) {
+                if execution.model.attached(id).is_empty() {
+                    execution.model = self.expire(&execution.model, id)?;
+                }
+            }
+        }
+        if execution.late_alarm {
+            execution.model.alarms.insert(self.nospace());
+        }
+        if self.observed.crashed && self.observed.quota {
+            // The alarm raised by an operation that exceeded the quota may or may not have survived the crash.
+            let alarmed = applied.alarms().iter().any(|a| (a.member_id, a.alarm) == self.nospace());
+            if alarmed {
+                execution.model.alarms.insert(self.nospace());
+            }
+        }
+        compare(&execution.model, applied)?;
+        Ok(execution.model)
+    }
+
+    fn expire_next(&self, model: &Model) -> Result<Model, String> {
+        let mut reason = format!("revision {} was published, but no request explains it", model.revision + 1);
+        for id in model.lease_ids().into_iter().filter(|id| !model.attached(*id).is_empty()) {
+            match self.expire(model, id).and_then(|m| self.check_change(&m, "an expiry").map(|()| m)) {
+                Ok(next) => return Ok(next),
+                Err(e) => reason = format!("{reason}; lease {id}: {e}"),
+            }
+        }
+        Err(reason)
+    }
+
+    fn expire(&self, model: &Model, id: i64) -> Result<Model, String> {
+        if !self.observed.clocks.may_expire(id, self.observed.now_ms) {
+            let left = self.observed.clocks.ttl_bounds(id, self.observed.now_ms);
+            return Err(format!("lease {id} would be revoked early: {left:?} seconds are left"));
+        }
+        let mut next = model.clone();
+        next.apply(&Op::Revoke { id }).map_err(|e| e.to_string())?;
+        Ok(next)
+    }
+}
+
+fn is_same(event: &Event, expected_event: &KeyEvent) -> bool {
+    let prev = match event.prev() {
+        Prev::Unknown => true,
+        Prev::None => expected_event.prev.is_none(),
+        Prev::Some(kv) => expected_event.prev.as_ref() == Some(kv),
+    };
+    matches!(event, Event::Delete { .. }) == expected_event.delete && **event.kv() == expected_event.kv && prev
+}
+
+fn text(name: &bytes::Bytes) -> String {
+    String::from_utf8_lossy(name).into_owned()
+}
+
+/// Compares a member's revisions, leases, alarms, auth state and keys with the model.
+///
+/// # Errors
+/// Describes the first difference.
+pub fn compare(model: &Model, applied: &Applied) -> Result<(), String> {
+    let seen = (applied.revision(), applied.compact_revision());
+    if seen != (model.revision, model.compacted) {
+        let expected = (model.revision, model.compacted);
+        return Err(format!("the member is at revision {} (compacted {}), the model {expected:?}", seen.0, seen.1));
+    }
+    let leases: BTreeMap<_, _> = applied.leases().map(|(id, l)| (id, (l.ttl(), l.keys()))).collect();
+    if leases != model.leases() {
+        return Err(format!("leases are {leases:?}, the model has {:?}", model.leases()));
+    }
+    let alarms = applied.alarms().iter().map(|a| (a.member_id, a.alarm)).collect();
+    if model.alarms != alarms {
+        return Err(format!("alarms are {alarms:?}, the model has {:?}", model.alarms));
+    }
+    let auth = applied.auth();
+    let user = |user: &authpb::User| {
+        let no_password = user.options.is_some_and(|options| options.no_password);
+        let roles = user.roles.iter().cloned().collect();
+        (text(&user.name), User { password: user.password.clone(), no_password, roles })
+    };
+    let seen = Auth {
+        enabled: auth.is_enabled(),
+        revision: auth.revision(),
+        users: auth.users().map(user).collect(),
+        roles: auth.roles().map(|role| (text(&role.name), role.key_permission.clone())).collect(),
+    };
+    if seen != *model.auth {
+        return Err(format!("users and roles are {seen:?}, the model has {:?}", model.auth));
+    }
+    let everything = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
+    let mut seen = Response::Range(applied.range(&everything).map_err(|e| e.to_string())?);
+    normalize(&mut seen);
+    match seen == Response::Range(model.range_all()) {
+        true => Ok(()),
+        false => Err(format!("the state is {seen:?}, the model has {:?}", model.range_all())),
+    }
+}

@@ -1,0 +1,485 @@
+//! Single-member simulation: the production member on a simulated disk and clock, with fault injection.
+//!
+//! The seed determines the client requests, the passage of time, and when flushes complete, watchers read and the disk fails. After every crash, the member must recover all acknowledged writes, a prefix of the other proposals, and nothing else. Responses, watch events and HashKV must match the model.
+
+mod requests;
+mod db_snapshots;
+mod reboot;
+mod step;
+
+use crate::lease_clocks::LeaseClocks;
+use crate::model::Model;
+use crate::ops::Generator;
+use crate::rng::Rng;
+use crate::streams::{Streams, allow_all};
+use crate::verify::PendingOp;
+use requests::Call;
+use disk::{Crash, Fault, SimDisk, SimOptions};
+use db_snapshots::{DbSnapshotTransfer, Pin};
+use member::member::{FlushDone, FlushJob};
+use member::{Fatal, WalWriter, Member};
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
+
+const MEMBER_ID: u64 = 0x8e9e_05c5_2164_694d;
+const CLUSTER_ID: u64 = 0xcdf8_18e1_94e3_a8c4;
+const TICK_MS: u64 = 100;
+/// WAL segment size, in bytes.
+const SEGMENT_BYTES: u64 = 16 << 10;
+/// Bytes of a WAL segment that client requests can never use. Mirrors `INTERNAL_RESERVE_DIVISOR` in the server's WAL writer.
+const RESERVED_BYTES: u64 = SEGMENT_BYTES / 8;
+const COMPACTION_PAUSE_MS: u64 = 10;
+const ELECTION_TICKS: u64 = 10;
+/// The member's request timeout: 5 seconds plus two election timeouts.
+const TIMEOUT_MS: u64 = 5000 + 2 * TICK_MS * ELECTION_TICKS;
+
+/// Statistics of one single-member run. The same seed always produces the same report.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// FNV-1a hash of all trace lines.
+    pub trace: u64,
+    pub acknowledged: u64,
+    pub refused: u64,
+    pub crashes: u64,
+    pub reads: u64,
+    /// Number of watch events that clients checked.
+    pub events: u64,
+    /// Number of times the watch hub's inbox overflowed.
+    pub gaps: u64,
+    /// Number of watchers canceled by a compaction.
+    pub compacted_watches: u64,
+    /// Number of leases that expired or were revoked.
+    pub expired: u64,
+    /// Number of database snapshots compared with the model.
+    pub db_snapshots: u64,
+    pub defragmented: u64,
+    /// Number of disk operations.
+    pub operations: u64,
+}
+
+impl Report {
+    pub fn add(&mut self, other: &Report) {
+        self.trace ^= other.trace;
+        self.acknowledged += other.acknowledged;
+        self.refused += other.refused;
+        self.crashes += other.crashes;
+        self.reads += other.reads;
+        self.events += other.events;
+        self.gaps += other.gaps;
+        self.compacted_watches += other.compacted_watches;
+        self.expired += other.expired;
+        self.db_snapshots += other.db_snapshots;
+        self.defragmented += other.defragmented;
+        self.operations += other.operations;
+    }
+}
+
+impl std::fmt::Display for Report {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{} operations acknowledged, {} refused, {} reads, {} crashes, {} watch events, {} gaps, {} watchers \
+             canceled by compaction, {} leases revoked, {} snapshots compared, {} defragmentations, {} disk operations",
+            self.acknowledged,
+            self.refused,
+            self.reads,
+            self.crashes,
+            self.events,
+            self.gaps,
+            self.compacted_watches,
+            self.expired,
+            self.db_snapshots,
+            self.defragmented,
+            self.operations
+        )
+    }
+}
+
+/// The configuration of a single-member run, generated from its seed.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// Whether to inject random disk faults and crashes.
+    pub faults: bool,
+    /// Backend quota in bytes, or 0 for none.
+    quota: i64,
+    lease_checkpoint: bool,
+    streams: u64,
+    /// Minimum and maximum lease TTL, in seconds.
+    ttl: (u64, u64),
+    /// Maximum duration of a process pause, in milliseconds.
+    pause_ms: u64,
+    /// Maximum downtime after a crash, in milliseconds.
+    downtime_ms: u64,
+    big_values: bool,
+    snapshot_count: u64,
+    flush_bytes: usize,
+    flush_ms: u64,
+    unflushed_bytes: usize,
+    compaction_batch: usize,
+}
+
+impl Plan {
+    /// Generates a random plan, so that each seed tests a different mix of settings (swarm testing).
+    fn random(rng: &mut Rng) -> Plan {
+        Plan {
+            faults: true,
+            quota: if rng.one_in(4) { 60_000 + rng.below(150_000) as i64 } else { 0 },
+            lease_checkpoint: rng.one_in(2),
+            streams: rng.below(5),
+            ttl: [(1, 6), (2, 60), (500, 4000)][rng.below(3) as usize],
+            pause_ms: [0, 3_000, 20_000, 900_000, 3 * 3_600_000][rng.below(5) as usize],
+            downtime_ms: [0, 2_000, 60_000, 5 * 3_600_000][rng.below(4) as usize],
+            big_values: rng.one_in(3),
+            snapshot_count: 5 << rng.below(6),
+            flush_bytes: 1 << (10 + rng.below(6)),
+            flush_ms: 200 + rng.below(2000),
+            unflushed_bytes: if rng.one_in(8) { 2048 << rng.below(4) } else { usize::MAX },
+            compaction_batch: 1 + rng.below(8) as usize,
+        }
+    }
+}
+
+struct World {
+    rng: Rng,
+    plan: Plan,
+    disk: SimDisk,
+    /// Whether an injected disk fault may trigger, which makes a fatal error acceptable.
+    armed: bool,
+    /// Whether any fault was injected since the member started, which makes some request errors acceptable.
+    fault_injected: bool,
+    /// Whether a full-disk fault was injected, so that requests that need space may have been rejected.
+    disk_full: bool,
+    /// The last time at which the final WAL segment was also found to be full.
+    wal_full_ms: Option<u64>,
+    /// In a crash sweep, the number of the disk operation at which power is lost.
+    crash_at: Option<u64>,
+    /// How crashes treat unsynced data, or `None` to choose randomly each time.
+    crash_mode: Option<Crash>,
+    now_ms: u64,
+    /// Time at which the member last finished a step.
+    last_step_ms: u64,
+    member: Option<Member<u64>>,
+    wal: Option<WalWriter>,
+    job: Option<Box<FlushJob>>,
+    done: Option<FlushDone>,
+    /// The model state when the current backend job was created.
+    frozen: Model,
+    /// The model with all acknowledged operations applied.
+    model: Model,
+    clocks: LeaseClocks,
+    /// Writes that await a response, in the order sent, which is also their log order.
+    pending: VecDeque<PendingOp>,
+    /// Requests other than pending writes that await a response, by call ID.
+    calls: BTreeMap<u64, Call>,
+    streams: Option<Streams>,
+    db_snapshots: Vec<DbSnapshotTransfer>,
+    pins: Vec<Pin>,
+    next_call_id: u64,
+    report: Report,
+    verbose: bool,
+}
+
+/// Runs the single-member simulation for one seed.
+///
+/// # Errors
+/// Returns a description of the failed check.
+pub fn run(seed: u64, steps: u64, verbose: bool) -> Result<Report, String> {
+    let mut world = World::new(seed, verbose);
+    world.start()?;
+    world.run(steps)
+}
+
+/// Runs one seed without random faults, crashing at disk operation number `at` if it is given.
+///
+/// `crash` determines which unsynced data survives. The final crash of the run always loses all unsynced data.
+///
+/// # Errors
+/// Returns a description of the failed check.
+pub fn run_with_crash(seed: u64, steps: u64, at: Option<u64>, crash: Crash, verbose: bool) -> Result<Report, String> {
+    let mut world = World::new(seed, verbose);
+    world.plan.faults = false;
+    world.plan.streams = world.plan.streams.min(1);
+    world.plan.big_values = false;
+    world.crash_mode = Some(crash);
+    world.crash_at = at;
+    world.arm_sweep();
+    world.start_crashing()?;
+    world.run(steps)
+}
+
+impl World {
+    fn new(seed: u64, verbose: bool) -> World {
+        let mut rng = Rng::new(seed);
+        let disk = SimDisk::new(SimOptions { seed: rng.next_u64(), capacity: u64::MAX });
+        World {
+            plan: Plan::random(&mut rng),
+            rng,
+            disk,
+            armed: false,
+            fault_injected: false,
+            disk_full: false,
+            wal_full_ms: None,
+            crash_at: None,
+            crash_mode: None,
+            now_ms: 0,
+            last_step_ms: 0,
+            member: None,
+            wal: None,
+            job: None,
+            done: None,
+            frozen: Model::default(),
+            model: Model::default(),
+            clocks: LeaseClocks::default(),
+            pending: VecDeque::new(),
+            calls: BTreeMap::new(),
+            streams: None,
+            db_snapshots: Vec::new(),
+            pins: Vec::new(),
+            next_call_id: 1,
+            report: Report { trace: 0xcbf2_9ce4_8422_2325, ..Report::default() },
+            verbose,
+        }
+    }
+
+    /// Runs a started member through `steps` random steps, a liveness phase, a final crash and a second liveness phase.
+    fn run(mut self, steps: u64) -> Result<Report, String> {
+        for _ in 0..steps {
+            self.step()?;
+        }
+        self.run_liveness_phase()?;
+        self.crash(Crash::Lose)?;
+        self.run_liveness_phase()?;
+        if let Some(streams) = &self.streams {
+            self.report.events = streams.delivered;
+            self.report.gaps = streams.gaps;
+            self.report.compacted_watches = streams.compacted;
+        }
+        self.report.operations = self.disk.operations();
+        Ok(self.report)
+    }
+
+    fn log_event(&mut self, message: impl FnOnce() -> String) {
+        let text = message();
+        for byte in text.bytes() {
+            self.report.trace = (self.report.trace ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+        }
+        if self.verbose {
+            println!("{:>8} ms  {:.400}", self.now_ms, text);
+        }
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        match self.rng.below(100) {
+            0..=42 => self.send_op(),
+            43..=49 => self.send_read(),
+            50..=55 => self.send_lease_request(),
+            56..=58 => self.send_maintenance(),
+            59..=66 => self.advance_time(400),
+            67 => self.advance_time(self.plan.pause_ms),
+            68..=77 => self.advance_job(),
+            78..=89 => self.watch(),
+            90..=91 if self.plan.faults => self.inject_disk_fault(),
+            92 if self.plan.faults => {
+                let crash = self.random_crash_mode();
+                self.crash(crash)
+            }
+            93..=94 => self.poll_snapshots_and_pins(),
+            _ => self.step_member(),
+        }
+    }
+
+    fn advance_time(&mut self, max_ms: u64) -> Result<(), String> {
+        self.now_ms += self.rng.below(max_ms + 1);
+        self.step_member()
+    }
+
+    fn random_crash_mode(&mut self) -> Crash {
+        self.crash_mode.unwrap_or_else(|| [Crash::Lose, Crash::Random, Crash::Keep][self.rng.below(3) as usize])
+    }
+
+    /// Schedules a fault in one of the next disk operations. It surfaces as a fatal error in a later step.
+    fn inject_disk_fault(&mut self) -> Result<(), String> {
+        let after = self.rng.below(40);
+        // Record now whether the WAL is full, because the new fault may free space before the member notices.
+        self.wal_may_be_full(0);
+        match self.rng.below(4) {
+            0 => self.disk.inject(Fault::Sync { after }),
+            1 => self.disk.inject(Fault::Write { after }),
+            2 => {
+                self.disk.inject(Fault::Full(after * 512));
+                self.disk_full = true;
+            }
+            _ => self.disk.crash_after(after),
+        }
+        (self.armed, self.fault_injected) = (true, true);
+        self.log_event(|| format!("the disk will fail after {after} operations"));
+        Ok(())
+    }
+
+    fn generator(&mut self) -> Generator<'_> {
+        Generator {
+            rng: &mut self.rng,
+            model: &self.model,
+            serial: self.next_call_id,
+            member_id: MEMBER_ID,
+            ttl: self.plan.ttl,
+            big_values: self.plan.big_values,
+            auth: false,
+        }
+    }
+
+    /// Handles a fatal storage error by crashing the member. Fails if no injected fault explains the error.
+    fn on_fatal_error(&mut self, e: &Fatal) -> Result<(), String> {
+        if !self.armed && !self.disk.crashed() {
+            return Err(format!("the member stopped although no fault was injected: {e}"));
+        }
+        self.log_event(|| format!("the member stopped: {e}"));
+        let crash = self.random_crash_mode();
+        self.crash(crash)
+    }
+
+    /// Returns whether the member may consider the WAL too full for any request of `bytes` bytes. It rechecks free space only once per tick.
+    fn wal_may_be_full(&mut self, bytes: u64) -> bool {
+        if self.disk_full && self.is_wal_full(bytes) {
+            self.wal_full_ms = Some(self.now_ms);
+        }
+        self.wal_full_ms.is_some_and(|at_ms| self.now_ms <= at_ms + TICK_MS)
+    }
+
+    /// Returns whether the WAL on disk lacks space for `bytes` more bytes, excluding the reserve for the member's internal entries.
+    fn is_wal_full(&self, bytes: u64) -> bool {
+        let wal_dir = Path::new("/data/member/wal");
+        let files: Vec<_> = self.disk.list().into_iter().filter(|path| path.starts_with(wal_dir)).collect();
+        let newest = |end: &str| {
+            let path = files.iter().rfind(|path| path.extension().is_some_and(|ext| ext == end));
+            path.and_then(|path| self.disk.read_whole(path)).unwrap_or_default()
+        };
+        // The preallocated next segment is short if the disk had no space for it.
+        let has_next = newest("tmp").len() as u64 >= SEGMENT_BYTES
+            || self.disk.shared().available(wal_dir).is_ok_and(|bytes| bytes >= SEGMENT_BYTES);
+        let content = newest("wal");
+        let written = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
+        let pending: u64 = self.pending.iter().map(|pending| pending.op.log_bytes()).sum();
+        !has_next && written + pending + bytes + RESERVED_BYTES > SEGMENT_BYTES
+    }
+
+    /// Runs the pending backend job, or reports a completed job to the member.
+    fn advance_job(&mut self) -> Result<(), String> {
+        let outcome = match (self.done.take(), self.job.take(), &mut self.member) {
+            (Some(done), _, Some(member)) => {
+                let outcome = member.on_flush_done(self.now_ms, done);
+                self.log_event(|| "flush".into());
+                outcome
+            }
+            (None, Some(job), _) => job.run(&|_| ()).map(|done| self.done = Some(done)),
+            _ => Ok(()),
+        };
+        match outcome {
+            Ok(()) => self.step_member(),
+            Err(e) => self.on_fatal_error(&e),
+        }
+    }
+
+    /// Performs one random action of the watch hub, its history reader or its clients.
+    fn watch(&mut self) -> Result<(), String> {
+        let (action, now_ms) = (self.rng.below(6), self.now_ms);
+        let n = 1 + self.rng.below(8) as usize;
+        let serial = self.next_call_id;
+        let Some(streams) = &mut self.streams else { return Ok(()) };
+        match action {
+            0..=1 => {
+                let mut generator = Generator {
+                    rng: &mut self.rng,
+                    model: &self.model,
+                    serial,
+                    member_id: MEMBER_ID,
+                    ttl: self.plan.ttl,
+                    big_values: false,
+                    auth: false,
+                };
+                streams.act(&mut generator, now_ms);
+                streams.pump(n, now_ms, &allow_all);
+            }
+            2 => streams.read(&mut self.rng, &self.model)?,
+            3 => return self.read_history(),
+            _ => streams.pump(n, now_ms, &allow_all),
+        }
+        self.capture_prev();
+        let (events, gaps) = self.streams.as_ref().map_or((0, 0), |s| (s.delivered, s.gaps));
+        self.log_event(|| format!("watch: {events} events, {gaps} gaps"));
+        Ok(())
+    }
+
+    /// Runs the hub's pending history read on the latest state.
+    fn read_history(&mut self) -> Result<(), String> {
+        let Some(job) = self.streams.as_mut().and_then(Streams::take_job) else { return Ok(()) };
+        let Some(member) = &self.member else { return Err("the member is not running".into()) };
+        match job.run(&**member.applied()) {
+            Ok(result) => {
+                self.streams.as_mut().expect("the job came from these streams").history(result);
+                Ok(())
+            }
+            Err(e) => self.on_fatal_error(&Fatal::new(e.to_string())),
+        }
+    }
+
+    fn capture_prev(&mut self) {
+        if let (Some(streams), Some(member)) = (&mut self.streams, &mut self.member)
+            && let Some(on) = streams.want_prev.take()
+        {
+            member.set_capture_prev(on);
+        }
+    }
+
+    /// Returns whether a compaction is in progress, or other work is due within `COMPACTION_PAUSE_MS`.
+    fn is_busy(&self) -> bool {
+        self.member.as_ref().is_some_and(|m| m.is_compacting() || m.next_tick_ms() <= self.now_ms + COMPACTION_PAUSE_MS)
+    }
+
+    /// Runs without faults until all requests complete, then checks that watchers received all events and that HashKV matches the model.
+    fn run_liveness_phase(&mut self) -> Result<(), String> {
+        // In a crash sweep, leave the scheduled crash armed, because it may fall in this phase.
+        if self.plan.faults {
+            self.disk.inject(Fault::Heal);
+            self.armed = false;
+        }
+        for round in 0.. {
+            let busy = self.is_busy();
+            self.now_ms += if busy { COMPACTION_PAUSE_MS } else { 230 };
+            self.step_member()?;
+            self.advance_job()?;
+            self.poll_snapshots_and_pins()?;
+            self.read_history()?;
+            let quiet = match &mut self.streams {
+                Some(streams) => streams.drain(&self.model, self.now_ms, &allow_all)?,
+                None => true,
+            };
+            self.capture_prev();
+            let completed = self.pending.is_empty() && self.calls.is_empty() && self.db_snapshots.is_empty();
+            if round >= 20 && !busy && quiet && completed && self.job.is_none() && self.done.is_none() {
+                break;
+            }
+            if round > 4000 {
+                let waiting = self.calls.values().next();
+                return Err(format!("the member did not become idle; watches idle: {quiet}, pending: {waiting:?}"));
+            }
+        }
+        self.disk_full = false;
+        if let Some(streams) = &self.streams {
+            streams.check_all_delivered(&self.model)?;
+        }
+        self.check_hash(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn runs_are_deterministic() {
+        for seed in 0..20 {
+            let (first, second) = (super::run(seed, 300, false).unwrap(), super::run(seed, 300, false).unwrap());
+            assert_eq!(first, second, "seed {seed}");
+            assert!(first.acknowledged > 20, "{first}");
+        }
+    }
+}

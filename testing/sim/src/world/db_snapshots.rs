@@ -1,0 +1,126 @@
+//! Checks that streaming database snapshots and pinned states stay unchanged while the member keeps running.
+
+use super::World;
+use super::requests::Call;
+use crate::db_snapshot;
+use crate::model::{Model, normalize};
+use member::{Fatal, Response};
+use std::sync::Arc;
+use store::Applied;
+
+/// Maximum number of pinned states. Beyond it, the oldest is released.
+const PINS_MAX: usize = 3;
+
+/// A database snapshot that is being streamed to a client.
+pub(super) struct DbSnapshotTransfer {
+    snapshot: bolt::DbSnapshot,
+    bytes: Vec<u8>,
+    /// The state that the database snapshot must contain.
+    model: Model,
+}
+
+/// A past state that a reader still holds, with the model at that time.
+pub(super) struct Pin {
+    applied: Arc<Applied>,
+    model: Model,
+}
+
+impl World {
+    /// Starts streaming a database snapshot, once the member reports that its backend contains all writes before the request.
+    pub(super) fn begin_db_snapshot(&mut self, call_id: u64) -> Result<(), String> {
+        let Some(Call::Snapshot { revision }) = self.calls.remove(&call_id) else {
+            return Err(format!("database snapshot for unknown request {call_id}"));
+        };
+        if self.frozen.revision < revision {
+            return Err(format!("database snapshot {call_id} must include revision {revision}, but is at {}", self.frozen.revision));
+        }
+        let snapshot = self.member.as_ref().ok_or("the member is not running")?.applied().db_snapshot();
+        self.log_event(|| format!("snapshot {call_id}: {} bytes", snapshot.len()));
+        self.db_snapshots.push(DbSnapshotTransfer { snapshot, bytes: Vec::new(), model: self.frozen.clone() });
+        Ok(())
+    }
+
+    pub(super) fn pin(&mut self) -> Result<(), String> {
+        let applied = self.member.as_ref().ok_or("the member is not running")?.applied().clone();
+        // The state and the model match, because neither includes unapplied proposals.
+        self.pins.push(Pin { applied, model: self.model.clone() });
+        if self.pins.len() > PINS_MAX {
+            self.pins.remove(0);
+        }
+        Ok(())
+    }
+
+    /// Streams one chunk of a database snapshot, and checks that the oldest pinned state is unchanged.
+    pub(super) fn poll_snapshots_and_pins(&mut self) -> Result<(), String> {
+        if let Some(mut transfer) = self.db_snapshots.pop() {
+            match self.stream(&mut transfer) {
+                Err(e) => return self.on_fatal_error(&Fatal::new(e)),
+                Ok(false) => self.db_snapshots.push(transfer),
+                Ok(true) => self.check_db_snapshot(transfer)?,
+            }
+        }
+        let range = self.generator().range_request();
+        let Some(pin) = self.pins.first() else { return Ok(()) };
+        let seen = match pin.applied.range(&range) {
+            Ok(r) => {
+                let mut response = Response::Range(r);
+                normalize(&mut response);
+                Ok(response)
+            }
+            Err(store::Error::Refused(e)) => Err(e),
+            Err(store::Error::Fatal(e)) => return self.on_fatal_error(&Fatal::new(e)),
+        };
+        let expected = pin.model.range(&range).map(Response::Range);
+        match seen == expected {
+            true => Ok(()),
+            false => Err(format!("{range:?} on a pinned state returned {seen:?}, expected {expected:?}")),
+        }
+    }
+
+    /// Reads the next chunk of a database snapshot. Returns true when the transfer is complete.
+    fn stream(&mut self, transfer: &mut DbSnapshotTransfer) -> Result<bool, String> {
+        let (len, from) = (transfer.snapshot.len(), transfer.bytes.len() as u64);
+        let chunk_len = (len / 3 + 1).min(len - from);
+        let mut buffer = vec![0; chunk_len as usize];
+        transfer.snapshot.read_at(&mut buffer, from).map_err(|e| e.to_string())?;
+        transfer.bytes.extend(buffer);
+        Ok(transfer.bytes.len() as u64 == len)
+    }
+
+    /// Opens a downloaded database snapshot with the production store and compares it with the model.
+    fn check_db_snapshot(&mut self, transfer: DbSnapshotTransfer) -> Result<(), String> {
+        let DbSnapshotTransfer { bytes, model, .. } = transfer;
+        self.report.db_snapshots += 1;
+        self.log_event(|| format!("snapshot of revision {} is complete", model.revision));
+        db_snapshot::check(&*db_snapshot::open(&bytes, self.store_options())?, &model)
+    }
+
+    /// Checks HashKV at the current revision. `idle` is true if no compaction is in progress.
+    pub(super) fn check_hash(&mut self, idle: bool) -> Result<(), String> {
+        // As in Go etcd, when no keys exist HashKV includes compacted revisions that have not been deleted yet. The hash is then predictable only after compaction finishes.
+        if self.model.is_empty() && !idle {
+            return Ok(());
+        }
+        let member = self.member.as_ref().ok_or("the member is not running")?;
+        let hash = match member.applied().hash_kv(0, &|_| ()) {
+            Ok(hash) => hash,
+            Err(e) => return self.on_fatal_error(&Fatal::new(e.to_string())),
+        };
+        if hash.revision != self.model.revision || hash.compact_revision > self.model.compacted {
+            return Err(format!("HashKV returned {hash:?}, but the model is at revision {}", self.model.revision));
+        }
+        if hash.compact_revision < self.model.compacted {
+            // At exactly the compaction revision, HashKV returns the hash stored by that compaction.
+            return match hash.revision == self.model.compacted {
+                true => Ok(()),
+                false => Err(format!("HashKV returned {hash:?}, but the compact revision is {}", self.model.compacted)),
+            };
+        }
+        let expected = self.model.hash_kv(self.model.revision);
+        self.log_event(|| format!("hash {:08x}", hash.hash));
+        match hash.hash == expected {
+            true => Ok(()),
+            false => Err(format!("HashKV is {:08x}, expected {expected:08x}", hash.hash)),
+        }
+    }
+}

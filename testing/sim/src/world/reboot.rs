@@ -1,0 +1,216 @@
+//! Crashes and restarts the single member, and checks the recovered state.
+
+use super::{CLUSTER_ID, COMPACTION_PAUSE_MS, ELECTION_TICKS, MEMBER_ID, SEGMENT_BYTES, TICK_MS, TIMEOUT_MS, World};
+use crate::files;
+use crate::model::MIN_LEASE_TTL;
+use crate::ops::REQUEST_BYTES_MAX;
+use crate::streams::OUTBOX_MAX;
+use crate::streams::Streams;
+use crate::verify::{self, Observation};
+use disk::{Crash, Fault};
+use member::member::{InitialCluster, BootConfig, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES};
+use member::{Member, Output};
+use store::History as _;
+use store::lessor::CHECKPOINT_MS;
+
+/// Maximum number of consecutive crashes during startup.
+const BOOT_CRASHES_MAX: u64 = 4;
+
+impl World {
+    /// Starts the member for the first time, on an empty disk.
+    pub(super) fn start(&mut self) -> Result<(), String> {
+        self.disk.crash_now();
+        self.reboot(Crash::Keep)
+    }
+
+    /// Starts the member for the first time, restarting it if a scheduled crash interrupts startup.
+    pub(super) fn start_crashing(&mut self) -> Result<(), String> {
+        match self.boot() {
+            Ok(()) => self.on_started(),
+            Err(_) if self.disk.crashed() => {
+                self.report.crashes += 1;
+                let crash = self.random_crash_mode();
+                self.reboot(crash)
+            }
+            Err(e) => Err(e),
+        }
+    }
+
+    pub(super) fn crash(&mut self, crash: Crash) -> Result<(), String> {
+        self.report.crashes += 1;
+        self.log_event(|| format!("crash {crash:?}"));
+        (self.member, self.wal) = (None, None);
+        (self.job, self.done) = (None, None);
+        self.db_snapshots.clear();
+        self.pins.clear();
+        self.calls.clear();
+        self.disk.crash_now();
+        self.now_ms += self.rng.below(self.plan.downtime_ms + 1);
+        self.reboot(crash)
+    }
+
+    fn reboot(&mut self, mut crash: Crash) -> Result<(), String> {
+        let crashes = if self.plan.faults && self.rng.one_in(3) { self.rng.below(BOOT_CRASHES_MAX + 1) } else { 0 };
+        for attempt in 0.. {
+            if self.crash_at == Some(self.disk.operations()) {
+                // The sweep's scheduled crash has just occurred.
+                self.crash_at = None;
+            }
+            self.disk.reboot(crash);
+            self.disk.inject(Fault::Heal);
+            files::check_go_compatible(&self.disk.shared())?;
+            if attempt < crashes {
+                self.disk.crash_after(self.rng.below(30));
+            }
+            self.armed = attempt < crashes || self.arm_sweep();
+            self.fault_injected = self.armed;
+            match self.boot() {
+                Ok(()) => break,
+                Err(e) if self.disk.crashed() => {
+                    self.log_event(|| format!("crash during startup: {e}"));
+                    self.report.crashes += 1;
+                    crash = self.random_crash_mode();
+                    self.now_ms += self.rng.below(self.plan.downtime_ms + 1);
+                }
+                Err(e) => return Err(format!("the member failed to restart: {e}")),
+            }
+        }
+        self.on_started()
+    }
+
+    /// Schedules the sweep's crash if it has not occurred yet, and returns whether it was scheduled.
+    pub(super) fn arm_sweep(&mut self) -> bool {
+        let left = self.crash_at.and_then(|at| at.checked_sub(self.disk.operations()));
+        match left {
+            Some(left) => self.disk.crash_after(left),
+            None => self.crash_at = None,
+        }
+        (self.armed, self.fault_injected) = (left.is_some(), left.is_some());
+        self.armed
+    }
+
+    fn boot(&mut self) -> Result<(), String> {
+        let boot = self.boot_config();
+        let (member, wal, _warnings) = Member::boot(boot).map_err(|e| e.to_string())?;
+        (self.member, self.wal) = (Some(member), Some(wal));
+        Ok(())
+    }
+
+    /// Checks that the recovered state contains all acknowledged writes and a prefix of the pending ones, then restarts the watch hub and its clients.
+    fn on_started(&mut self) -> Result<(), String> {
+        let member = self.member.as_mut().ok_or("the member is not running")?;
+        let applied = member.applied().clone();
+        let mut outputs = Vec::new();
+        member.take_outputs(&mut outputs);
+        let first = (self.model.revision + 1).max(applied.compact_revision() + 1);
+        let changes = match applied.changes_since(first) {
+            Ok(changes) => changes.into_iter().map(|c| (c.revision, c)).collect(),
+            // The disk crashed again.
+            Err(e) => return self.on_fatal_error(&member::Fatal::new(e.to_string())),
+        };
+        let observed = Observation {
+            applied: &applied,
+            changes,
+            clocks: &self.clocks,
+            now_ms: self.now_ms,
+            quota: self.plan.quota > 0,
+            disk_full: self.disk_full,
+            backpressure: self.plan.unflushed_bytes < usize::MAX,
+            crashed: true,
+            member_id: MEMBER_ID,
+            timeout_ms: TIMEOUT_MS,
+        };
+        let pending: Vec<_> = self.pending.drain(..).collect();
+        let (model, survived) = match verify::find_execution(&self.model, &pending, &observed) {
+            Ok(explained) => explained,
+            // The disk crashed again before the state could be read.
+            Err(e) if self.disk.crashed() => {
+                self.pending = pending.into();
+                return self.on_fatal_error(&member::Fatal::new(e));
+            }
+            Err(e) => {
+                let (acknowledged, n) = (self.model.revision, pending.len());
+                let summary = format!("revision {acknowledged} acknowledged, {n} operations pending");
+                return Err(format!("no valid execution explains the state after the crash ({summary}): {e}"));
+            }
+        };
+        (self.disk_full, self.wal_full_ms) = (false, None);
+        self.model = model;
+        self.log_event(|| format!("{survived} of {} pending operations survived", pending.len()));
+        self.clocks.update(&self.model, self.now_ms);
+        let checkpointed_ms = Some(self.last_step_ms).filter(|_| self.plan.lease_checkpoint);
+        self.clocks.elected(self.now_ms, TICK_MS * ELECTION_TICKS, checkpointed_ms);
+        self.last_step_ms = self.now_ms;
+        match &mut self.streams {
+            Some(streams) => streams.restart(&applied, self.now_ms),
+            None => self.streams = Some(Streams::new(&mut self.rng, self.plan.streams, OUTBOX_MAX, &applied)),
+        }
+        for output in outputs {
+            if !matches!(output, Output::Reply { .. }) {
+                self.deliver(output)?;
+            }
+        }
+        self.check_hash(false)?;
+        self.now_ms += 1;
+        self.step_member()
+    }
+
+    pub(super) fn store_options(&self) -> store::Options {
+        store::Options {
+            cache_bytes: 256 << 10,
+            page_size: Some(4096),
+            quota_bytes: self.plan.quota,
+            min_lease_ttl: MIN_LEASE_TTL,
+            ..store::Options::default()
+        }
+    }
+
+    fn boot_config(&mut self) -> BootConfig {
+        let member = Config {
+            name: "m1".into(),
+            client_urls: vec!["http://127.0.0.1:2379".into()],
+            tick_ms: TICK_MS,
+            election_ticks: ELECTION_TICKS,
+            pre_vote: true,
+            seed: self.rng.next_u64(),
+            snapshot_count: self.plan.snapshot_count,
+            catchup_entries: 10,
+            release_entries: RELEASE_ENTRIES,
+            release_delay_ms: RELEASE_DELAY_MS,
+            max_snapshots: 2,
+            max_wals: 2,
+            max_request_bytes: REQUEST_BYTES_MAX,
+            max_txn_ops: 128,
+            quota_bytes: self.plan.quota,
+            auto_compaction: None,
+            compaction_batch: self.plan.compaction_batch,
+            compaction_sleep_ms: COMPACTION_PAUSE_MS,
+            strict_reconfig_check: true,
+            lease_checkpoint_ms: self.plan.lease_checkpoint.then_some(CHECKPOINT_MS),
+            tuning: Tuning::default(),
+            flush_bytes: self.plan.flush_bytes,
+            flush_interval_ms: self.plan.flush_ms,
+            max_unwritten_bytes: self.plan.unflushed_bytes,
+        };
+        BootConfig {
+            disk: self.disk.shared(),
+            data_dir: "/data".into(),
+            wal_dir: None,
+            wal: wal::WalOptions { segment_bytes: SEGMENT_BYTES, ..wal::WalOptions::default() },
+            store: self.store_options(),
+            member,
+            initial: Ok(InitialCluster {
+                cluster_id: CLUSTER_ID,
+                id: MEMBER_ID,
+                members: vec![InitialMember {
+                    id: MEMBER_ID,
+                    name: "m1".into(),
+                    peer_urls: vec!["http://127.0.0.1:2380".into()],
+                }],
+            }),
+            force_new_cluster: None,
+            now_ms: self.now_ms,
+            wall_ms: 1_700_000_000_000 + self.now_ms,
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Runs one step of the single member and checks all of its outputs.
+
+use super::requests::Call;
+use super::{MEMBER_ID, TIMEOUT_MS, World};
+use crate::ops::Op;
+use crate::verify::{self, Observation, Outcome};
+use member::{Fatal, Output, Response};
+use std::collections::BTreeMap;
+use store::Change;
+
+impl World {
+    /// Runs one step of the member and checks its outputs. A fatal error is treated as a process crash.
+    pub(super) fn step_member(&mut self) -> Result<(), String> {
+        if self.disk.crashed() {
+            // Stop the member explicitly, because it may have treated the power loss as a nonfatal defragmentation error.
+            return self.on_fatal_error(&Fatal::new("simulated power loss"));
+        }
+        let now = self.now_ms;
+        let (Some(member), Some(wal)) = (&mut self.member, &mut self.wal) else { return Err("the member is not running".into()) };
+        member.tick(now);
+        match member.step_with(wal) {
+            Ok(()) => self.take_outputs(),
+            Err(e) => self.on_fatal_error(&e),
+        }
+    }
+
+    fn take_outputs(&mut self) -> Result<(), String> {
+        let Some(member) = &mut self.member else { return Err("the member is not running".into()) };
+        let mut outputs = Vec::new();
+        let newest = member.applied().clone();
+        member.take_outputs(&mut outputs);
+        let changes = self.match_responses(&mut outputs)?;
+        let observed = Observation {
+            applied: &newest,
+            changes,
+            clocks: &self.clocks,
+            now_ms: self.now_ms,
+            quota: self.plan.quota > 0,
+            disk_full: self.disk_full,
+            backpressure: self.plan.unflushed_bytes < usize::MAX,
+            crashed: false,
+            member_id: MEMBER_ID,
+            timeout_ms: TIMEOUT_MS,
+        };
+        let pending: Vec<_> = self.pending.drain(..).collect();
+        let before = self.model.lease_ids();
+        self.model = match verify::find_execution(&self.model, &pending, &observed) {
+            Ok((model, _)) => model,
+            // The state is unreadable. Keep the responses and check them against the state recovered after the restart.
+            Err(e) if self.disk.crashed() => {
+                self.pending = pending.into();
+                return self.on_fatal_error(&Fatal::new(e));
+            }
+            Err(e) => return Err(e),
+        };
+        self.report.expired += before.iter().filter(|id| self.model.lease(**id).is_none()).count() as u64;
+        self.clocks.update(&self.model, self.now_ms);
+        self.last_step_ms = self.now_ms;
+        if let Some(id) = self.clocks.overdue(self.now_ms) {
+            return Err(format!("lease {id} should have been revoked: {:?}", self.clocks.ttl_bounds(id, self.now_ms)));
+        }
+        for op in pending {
+            self.complete_op(op);
+        }
+        for output in outputs {
+            self.deliver(output)?;
+        }
+        if let (Some(streams), Some(member)) = (&mut self.streams, &self.member) {
+            streams.resync(member.applied());
+        }
+        Ok(())
+    }
+
+    /// Attaches responses to their pending operations and returns the published changes. Fails if a response precedes the publication of its revision.
+    fn match_responses(&mut self, outputs: &mut Vec<Output<u64>>) -> Result<BTreeMap<i64, Change>, String> {
+        let mut changes = BTreeMap::new();
+        let mut published = self.model.revision;
+        for output in std::mem::take(outputs) {
+            match output {
+                Output::Published { ref applied, changes: ref new } => {
+                    published = published.max(applied.revision());
+                    changes.extend(new.iter().map(|c| (c.revision, c.clone())));
+                    outputs.push(output);
+                }
+                Output::Reply { responder: call_id, result } => {
+                    if let Some(revision) = result.as_ref().ok().and_then(header_revision).filter(|r| *r > published) {
+                        return Err(format!("request {call_id} returned revision {revision}, but only {published} is published"));
+                    }
+                    match self.pending.iter_mut().find(|a| a.call_id == call_id) {
+                        Some(pending) if pending.reply.is_none() => pending.reply = Some(result),
+                        Some(_) => return Err(format!("request {call_id} got two responses")),
+                        None => outputs.push(Output::Reply { responder: call_id, result }),
+                    }
+                }
+                _ => outputs.push(output),
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Records the outcome of a verified operation. A physical compaction without a response stays pending until its deletions finish.
+    fn complete_op(&mut self, pending: verify::PendingOp) {
+        let call_id = pending.call_id;
+        match &pending.reply {
+            Some(Ok(_)) => self.report.acknowledged += 1,
+            Some(Err(_)) => self.report.refused += 1,
+            None => {
+                let Op::Compact(r) = &pending.op else { return };
+                self.calls.insert(call_id, Call::Physical { revision: r.revision });
+            }
+        }
+        let reply = pending.reply.map(|r| r.map(|_| ()));
+        self.log_event(|| format!("response {call_id}: {reply:?}"));
+    }
+
+    pub(super) fn deliver(&mut self, output: Output<u64>) -> Result<(), String> {
+        match output {
+            Output::Reply { responder: call_id, result } => self.check_reply(call_id, result),
+            Output::Read { responder: call_id, request, .. } => self.check_read(call_id, request),
+            Output::Published { applied, changes } => {
+                if let Some(streams) = &mut self.streams {
+                    streams.publish(&applied, changes);
+                }
+                Ok(())
+            }
+            Output::Flush(job) => {
+                if self.job.is_some() || self.done.is_some() {
+                    return Err("a flush started while another was pending".into());
+                }
+                self.job = Some(job);
+                self.frozen = self.model.clone();
+                Ok(())
+            }
+            Output::Snapshot { responder: call_id } => self.begin_db_snapshot(call_id),
+            Output::Note(text) | Output::RaftLog(raft::LogLine { text, .. }) => {
+                self.log_event(|| text);
+                Ok(())
+            }
+            Output::Serving | Output::MembersChanged | Output::Tokens(_) => Ok(()),
+            Output::Removed
+            | Output::Forward { .. }
+            | Output::FetchVersions
+            | Output::SendSnapshot { .. }
+            | Output::Replaced { .. } => Err("unexpected output for a single-member cluster".into()),
+        }
+    }
+
+    fn check_reply(&mut self, call_id: u64, result: Outcome) -> Result<(), String> {
+        let Some(call) = self.calls.remove(&call_id) else { return Err(format!("response to unknown request {call_id}")) };
+        self.log_event(|| format!("response {call_id}: {result:?}"));
+        self.check_call(&call, &result).map_err(|e| format!("{call_id} {call:?} returned {result:?}: {e}"))
+    }
+}
+
+fn header_revision(response: &Response) -> Option<i64> {
+    let header = match response {
+        Response::Put(r) => &r.header,
+        Response::DeleteRange(r) => &r.header,
+        Response::Txn(r) => &r.header,
+        Response::Compact(r) => &r.header,
+        Response::LeaseGrant(r) => &r.header,
+        Response::LeaseRevoke(r) => &r.header,
+        _ => return None,
+    };
+    header.as_ref().map(|h| h.revision)
+}
